@@ -1,5 +1,5 @@
-# `make help` lists the targets. `make demo` and `make test` need only Python 3.11 to 3.14 and a C compiler.
-# `make lint` and `make format` also need cargo with clippy and rustfmt.
+# `make help` lists the targets. `make demo` and `make test` need only Python 3.14, Rust 1.100 and a C compiler.
+# `make lint` and `make format` also need clippy and rustfmt.
 SHELL := /bin/bash
 .SHELLFLAGS := -o pipefail -c
 .DELETE_ON_ERROR:
@@ -159,7 +159,7 @@ FUZZ_SECONDS ?= 300
 FUZZ_COUNTERS := level=3 inline-8bit-counters pc-table trace-compares
 .PHONY: test-fuzz
 test-fuzz: build group-test ## Fuzz the native parsers with libFuzzer; TARGETS=patterns FUZZ_SECONDS=300
-	@test -d build/fuzz/python || $(UV) pip install --quiet --no-deps --target build/fuzz/python atheris==3.0.0
+	@test -d build/fuzz/python || $(UV) pip install --quiet --no-deps --target build/fuzz/python atheris==3.1.0
 	@PYO3_PYTHON=$(CURDIR)/$(BIN)/python PYO3_BUILD_EXTENSION_MODULE=1 $(CARGO) rustc --quiet --release --locked \
 		--features extension-module $(CARGO_MANIFEST) --target-dir build/fuzz -- \
 		--cfg fuzzing -Coverflow-checks -Cpasses=sancov-module $(FUZZ_COUNTERS:%=-Cllvm-args=-sanitizer-coverage-%)
@@ -329,11 +329,9 @@ wheel: group-build ## Write the wheels of client, core and server to dist/, and 
 	@$(UV) build --quiet --no-build-isolation .
 	@rm dist/quiesce_server-*.tar.gz
 
-# The Python version of the target system: 3.13 for Debian 13, 3.11 for Debian 12, or 3.12 for Ubuntu 24.04.
-PYTHON = 3.13
 .PHONY: deb
-deb: build wheel ## Write a Debian package to dist/; needs Go. PYTHON=3.11 is for Debian 12
-	@dev/scripts/build_deb.sh $(PYTHON)
+deb: build wheel ## Write a Debian package to dist/; needs Go
+	@dev/scripts/build_deb.sh
 
 .PHONY: sbom
 sbom: build ## Write dist/quiesce.cdx.json, a list of the dependencies in the format CycloneDX
@@ -342,8 +340,8 @@ sbom: build ## Write dist/quiesce.cdx.json, a list of the dependencies in the fo
 
 ENGINE ?= docker
 .PHONY: image
-image: ## Build the container image quiesce; ENGINE=podman or buildah, BASE="another image of Debian 13"
-	@$(ENGINE) build --file deploy/Containerfile $(if $(BASE),--build-arg BASE=$(BASE)) --tag quiesce .
+image: ## Build the container image quiesce; ENGINE=podman or buildah, BASE="another image of Debian with Python 3.14", RUST="another image of Rust"
+	@$(ENGINE) build --file deploy/Containerfile $(if $(BASE),--build-arg BASE=$(BASE)) $(if $(RUST),--build-arg RUST=$(RUST)) --tag quiesce .
 
 .PHONY: chart
 chart: ## Write the Helm chart to dist/; needs Helm, for example from `make install-tools`

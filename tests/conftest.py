@@ -1,10 +1,8 @@
 """What all tests share: where the project is, its settings, and the markers of the tests."""
 
-import ast
 import gc
 import os
 import signal
-import sys
 import tempfile
 from pathlib import Path
 from unittest import mock
@@ -51,25 +49,6 @@ if not EXHAUSTIVE:
     # Hypothesis also draws the constants of all imported modules, and has no setting for that. The examples would
     # change with each edit of the product, and with the tests that ran earlier in the process.
     mock.patch.object(providers, "_get_local_constants", providers.Constants).start()
-
-
-def _parse_without_collection(*arguments, _parse=ast.parse, **options):
-    """Call `ast.parse` while the garbage collector rests.
-
-    The collector may find a failed task of an earlier test, and log its traceback. That calls `ast.parse` inside
-    `ast.parse`, and Python 3.11 and 3.12 then raise SystemError (python/cpython#106905).
-    """
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        return _parse(*arguments, **options)
-    finally:
-        if was_enabled:
-            gc.enable()
-
-
-if sys.version_info < (3, 13):
-    ast.parse = _parse_without_collection
 
 
 @pytest.fixture(scope="session")

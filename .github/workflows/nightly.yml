@@ -47,8 +47,6 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - uses: ./.github/actions/prepare
-        with:
-          python: "3.11"
       - if: matrix.target == 'kubernetes'
         run: sudo apt-get install --yes mmdebstrap debian-archive-keyring
       - if: matrix.target == 'audit'

@@ -37,14 +37,11 @@ jobs:
       - name: Build the wheels and the packages on Debian 12
         run: |
           mkdir build
-          docker cp "$(docker create docker.io/library/golang:1-bookworm):/usr/local/go" build/go
-          docker run --rm --volume "$PWD:/src" --workdir /src docker.io/library/rust:1-bookworm bash -ec '
-            apt-get update
-            apt-get install --yes --no-install-recommends python3-venv
-            export PATH=$PATH:/src/build/go/bin
-            make package
-            dev/scripts/build_deb.sh 3.11
-            dev/scripts/build_deb.sh 3.12'
+          docker cp "$(docker create docker.io/library/golang:1.27-bookworm):/usr/local/go" build/go
+          docker cp "$(docker create docker.io/library/rust:1.100-bookworm):/usr/local/rustup/toolchains" build/rust
+          docker run --rm --volume "$PWD:/src" --workdir /src docker.io/library/python:3.14-bookworm bash -ec '
+            PATH=$PATH:/src/build/go/bin:$(echo /src/build/rust/*/bin)
+            make package'
       - name: Build the image
         run: |
           make image
@@ -52,9 +49,9 @@ jobs:
       - name: Install each of them without a compiler
         run: |
           docker run --rm quiesce --version
-          docker run --rm --volume "$PWD/dist:/dist:ro" docker.io/library/debian:trixie-slim bash -ec '
+          docker run --rm --volume "$PWD/dist:/dist:ro" docker.io/library/debian:forky-slim bash -ec '
             apt-get update
-            apt-get install --yes --no-install-recommends python3-venv /dist/quiesce_*python3.13_*.deb
+            apt-get install --yes --no-install-recommends python3-venv /dist/quiesce_*python3.14_*.deb
             python3 -m venv /wheels
             /wheels/bin/pip install --require-hashes -r /dist/requirements.lock
             /wheels/bin/pip install --no-index /dist/*.whl

@@ -19,9 +19,7 @@ import os
 import threading
 from collections.abc import Awaitable, Callable, Hashable, Iterator
 from contextlib import contextmanager
-from typing import Any, Generic, TypeVar
-
-Value = TypeVar("Value")
+from typing import Any
 
 
 class _Load:
@@ -36,7 +34,7 @@ class _Load:
 _running_loads: dict[tuple[int, Hashable], _Load] = {}
 
 
-def cache_once(
+def cache_once[Value](
     max_entries: int | None = None,
 ) -> Callable[[Callable[..., Value]], functools._lru_cache_wrapper[Value]]:
     """Return a decorator like `functools.lru_cache`, whose callers share a load. Arguments must be positional."""
@@ -62,11 +60,11 @@ def cache_once(
     return decorate
 
 
-class cached_attribute(Generic[Value]):  # noqa: N801 - it is used as a decorator
+class cached_attribute[Value]:  # noqa: N801 - it is used as a decorator
     """Computes an attribute on first access, once for each instance.
 
-    `functools.cached_property` has no lock since Python 3.12. In 3.11, all instances of a class share one lock
-    (python/cpython#87634), so one hung repository would block the computation for all other repositories.
+    `functools.cached_property` has no lock, so concurrent callers would all compute the value. Each instance has its
+    own lock here, because one hung repository must not block the computation for all other repositories.
     """
 
     def __init__(self, compute: Callable[[Any], Value]) -> None:
@@ -88,7 +86,7 @@ class cached_attribute(Generic[Value]):  # noqa: N801 - it is used as a decorato
         return _load_in_thread((id(instance), name), get_or_compute)
 
 
-async def load_in_task(key: Hashable, get_or_load: Callable[[], Awaitable[Value]]) -> Value:
+async def load_in_task[Value](key: Hashable, get_or_load: Callable[[], Awaitable[Value]]) -> Value:
     """Run `get_or_load`, but not while another task of this event loop runs it for the same key.
 
     The caller owns the cache, and decides when its entries expire. `get_or_load` must look into that cache first.
@@ -103,7 +101,7 @@ async def load_in_task(key: Hashable, get_or_load: Callable[[], Awaitable[Value]
             return await get_or_load()
 
 
-def _load_in_thread(key: Hashable, get_or_load: Callable[[], Value]) -> Value:
+def _load_in_thread[Value](key: Hashable, get_or_load: Callable[[], Value]) -> Value:
     """Run `get_or_load`, but not while another thread runs it for the same key."""
     process_key = (os.getpid(), key)
     # The lock is reentrant because of signal handlers and finalizers.

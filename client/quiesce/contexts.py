@@ -106,7 +106,7 @@ def read_contexts() -> Contexts:
     file = get_contexts_path()
     try:
         contexts = msgspec.convert(json.loads(file.read_text(encoding="utf-8")), Contexts)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         # NotADirectoryError occurs for the many system users whose home directory is /dev/null.
         return Contexts()
     except OSError as error:

@@ -298,13 +298,13 @@ def decode_key(fields: Sequence[KeyField], key: bytes) -> tuple[list[Any], int]:
     values: list[Any] = []
     offset = 0
     try:
-        for field in fields:
+        for key_field in fields:
             tag = key[offset : offset + 1]
             offset += 1
             if tag == NULL:
                 values.append(None)
             elif tag == VALUE:
-                value, offset = _decode_value(field.key_type, key, offset)
+                value, offset = _decode_value(key_field.key_type, key, offset)
                 values.append(value)
             else:
                 raise InvalidKeyValue(f"expected a null or value tag at byte {offset - 1}")

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from quiesce.errors import QuiesceError
-
-Server = TypeVar("Server", bound=Hashable)
-Response = TypeVar("Response")
 
 
 async def cancel_tasks(*tasks: asyncio.Future[Any] | None) -> None:
@@ -20,7 +17,7 @@ async def cancel_tasks(*tasks: asyncio.Future[Any] | None) -> None:
     await asyncio.gather(*started, return_exceptions=True)
 
 
-async def ask_all(
+async def ask_all[Server: Hashable, Response](
     servers: Iterable[Server],
     ask: Callable[[Server], Awaitable[Response]],
     *,

@@ -164,7 +164,7 @@ def parse_secret_url(key: str, value: object) -> str:
         valid = text.startswith(_HTTP_SCHEMES) and url.hostname and url.port != 0 and "@" not in url.netloc
     except OSError as error:
         raise InvalidConfiguration(detail=f"{key}: could not read the file: {error.strerror}") from None
-    except (ValueError, UnsupportedAddress):
+    except ValueError, UnsupportedAddress:
         valid = False
     # A URL must consist of printable ASCII characters, without spaces.
     if not valid or re.search(r"[^!-~]", text):

@@ -104,7 +104,7 @@ def main(
             click.echo(f"{name} cannot run on this machine. {error}", err=True)
             failed.append(name)
         # The other cases take minutes, and do not depend on this one. The helpers of the tests raise pytest's errors.
-        except (Exception, pytest.fail.Exception, pytest.skip.Exception):  # noqa: BLE001
+        except Exception, pytest.fail.Exception, pytest.skip.Exception:  # noqa: BLE001
             traceback.print_exc()
             failed.append(name)
     stored = page.read_results(page_path.parent)

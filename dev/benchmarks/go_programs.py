@@ -64,7 +64,7 @@ def build_load_generator() -> Path:
 
 def _run(*command: str | Path) -> None:
     if shutil.which(command[0]) is None:
-        raise ProgramMissing(f"{command[0]} is not installed. The benchmarks need Go 1.26: https://go.dev/doc/install")
+        raise ProgramMissing(f"{command[0]} is not installed. The benchmarks need Go 1.27: https://go.dev/doc/install")
     ended = subprocess.run(command, cwd=MODULE, capture_output=True, text=True, timeout=_BUILD_TIMEOUT_S, check=False)
     if ended.returncode:
         raise ProgramMissing(f"`{' '.join(map(str, command))}` failed:\n{ended.stderr[-2000:]}")

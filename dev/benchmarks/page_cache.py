@@ -11,6 +11,7 @@ import os
 from pathlib import Path
 
 from dev.benchmarks.cgroups import LimitsUnavailable
+from dev.harness.pidfd import open_pidfd
 
 # process_madvise(2) has this number on x86-64 and ARM. It needs Linux 5.10, and the capability CAP_SYS_NICE.
 _PROCESS_MADVISE = 440
@@ -40,7 +41,7 @@ def evict_files(directory: Path, pid: int) -> None:
 def _page_out(pid: int, address: int, size_bytes: int) -> None:
     libc = ctypes.CDLL(None, use_errno=True)
     io_vector = (ctypes.c_size_t * 2)(address, size_bytes)
-    process = os.pidfd_open(pid)
+    process = open_pidfd(pid)
     try:
         if libc.syscall(_PROCESS_MADVISE, process, io_vector, ctypes.c_size_t(1), _MADV_PAGEOUT, 0) < 0:
             raise LimitsUnavailable(

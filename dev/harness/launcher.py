@@ -34,6 +34,7 @@ from setproctitle import setproctitle
 import quiesce_cli.children
 import quiesce_cli.terminal.commands
 from dev.harness.paths import ROOT
+from dev.harness.pidfd import open_pidfd
 from quiesce.sql.parsing.parser import parse_statement
 from quiesce_cli.__main__ import main
 from quiesce_core.base import failpoints
@@ -75,7 +76,7 @@ class Forked:
 
     def wait(self, timeout: float | None = None) -> int:
         if self.poll() is None:
-            descriptor = os.pidfd_open(self.pid)
+            descriptor = open_pidfd(self.pid)
             try:
                 # Not `select`, which cannot watch file descriptors above 1,023.
                 poller = select.poll()

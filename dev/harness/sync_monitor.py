@@ -39,7 +39,7 @@ class SyncMonitor(socketserver.ThreadingUnixStreamServer):
     def __init__(self, library: Path) -> None:
         name = f"quiesce-syncs-{uuid.uuid4().hex}"
         source = Path(__file__).with_name("sync_hook.c")
-        command = ["cc", "-shared", "-fPIC", f'-DMONITOR_NAME="{name}"', "-o", str(library), str(source)]
+        command = ["cc", "-std=c23", "-shared", "-fPIC", f'-DMONITOR_NAME="{name}"', "-o", str(library), str(source)]
         subprocess.run(command, check=True, timeout=120)
         super().__init__(f"\0{name}", socketserver.BaseRequestHandler)
         self.library = library

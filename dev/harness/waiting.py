@@ -4,16 +4,17 @@ import asyncio
 import inspect
 import time
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
 # Callers state how long something may take on a quiet machine. A busy one gets so many times as long.
 PATIENCE = 4
 # Longer than the limit for a test, which therefore fails if a client waits for this timeout.
 ENDLESS_S = 3_600
-Result = TypeVar("Result")
 
 
-def until(condition: Callable[[], Result], timeout_s: float = 15, what: str = "", every_s: float = 0.05) -> Result:
+def until[Result](
+    condition: Callable[[], Result], timeout_s: float = 15, what: str = "", every_s: float = 0.05
+) -> Result:
     """Wait until `condition()` returns something true, and return that.
 
     Raises:
@@ -29,11 +30,11 @@ def until(condition: Callable[[], Result], timeout_s: float = 15, what: str = ""
 
 
 @overload
-async def async_until(
+async def async_until[Result](
     condition: Callable[[], Awaitable[Result | None]], timeout_s: float = ..., what: str = ..., every_s: float = ...
 ) -> Result: ...
 @overload
-async def async_until(
+async def async_until[Result](
     condition: Callable[[], Result | None], timeout_s: float = ..., what: str = ..., every_s: float = ...
 ) -> Result: ...
 async def async_until(

@@ -1,23 +1,21 @@
 #!/usr/bin/env bash
 # Builds the Debian package in dist/ from the wheels there. `make deb` runs this. It needs Go for nfpm.
-#
-# The argument is the version of Python that the package needs. The machine that builds the package does not need it.
 set -euo pipefail
-export PYTHON=$1
-NFPM=github.com/goreleaser/nfpm/v2/cmd/nfpm@v2.47.0
+PYTHON=$(<.python-version)
+NFPM=github.com/goreleaser/nfpm/v2/cmd/nfpm@v2.48.0
 
 bin=$PWD/.venv/bin
 wheel=$(echo dist/quiesce_server-*.whl)
 VERSION=$(cut -d- -f2 <<<"$wheel")
 ARCH=$(dpkg --print-architecture)
-export VERSION ARCH
+export PYTHON VERSION ARCH
 
 rm -rf build/deb
 root=build/deb
 home=$root/opt/quiesce
 mkdir -p "$home/bin" "$root/usr/lib/systemd/system" "$root/usr/share/doc/quiesce"
 
-# A virtual environment, made by hand because this machine may have another version of Python.
+# A virtual environment, made by hand because this machine may have its Python in another place.
 ln -s "/usr/bin/python$PYTHON" "$home/bin/python"
 printf 'home = /usr/bin\ninclude-system-site-packages = false\nversion = %s\n' "$PYTHON" >"$home/pyvenv.cfg"
 printf '#!/opt/quiesce/bin/python\nfrom quiesce_cli.__main__ import main\n\nmain()\n' >"$home/bin/quiesce"

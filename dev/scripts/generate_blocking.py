@@ -125,7 +125,7 @@ def format_method(method: Function, override: Function | None) -> str:
     if override:
         result = f"super().{access}"
     elif stream := re.fullmatch(r"Async(?:Iterator|Generator)\[(.*?)(?:, None)?\]", return_type):
-        return_type = f"Generator[{stream[1]}, None, None]"
+        return_type = f"Generator[{stream[1]}]"
         result = f"self._thread.iterate({result})"
     elif isinstance(method, ast.AsyncFunctionDef):
         result = f"self._thread.run({result})"
@@ -136,7 +136,9 @@ def format_method(method: Function, override: Function | None) -> str:
     elif return_type.startswith("Async"):
         result = f"{return_type.removeprefix('Async')}(self._thread, {result})"
     decorator = "@property\n" if is_property else ""
-    heading = f"{decorator}def {method.name}({ast.unparse(declared.args)}) -> {return_type.removeprefix('Async')}"
+    type_parameters = f"[{', '.join(map(ast.unparse, declared.type_params))}]" if declared.type_params else ""
+    signature = f"{type_parameters}({ast.unparse(declared.args)}) -> {return_type.removeprefix('Async')}"
+    heading = f"{decorator}def {method.name}{signature}"
     return format_block(heading, format_docstring(method), result if return_type == "None" else f"return {result}")
 
 

@@ -1,7 +1,7 @@
 """Writes client/quiesce/unicode_tables.py. It needs Python 3.11, which has Unicode 14.0: see docs/decisions/0088.
 
 The tables are part of the format. So this script is a record of their origin, and no build runs it.
-Run it as `python -m dev.scripts.generate_unicode`.
+Run it as `python3.11 -m dev.scripts.generate_unicode`.
 """
 
 import sys

@@ -38,7 +38,7 @@ PACKAGES_BY_GROUP = {
     "minio": [Package("minio-server", "2025.01.20.14.49.07", ("minio",))],
     "grpcurl": [Package("grpcurl", "1.9.3", ("grpcurl",))],
     "extended": [
-        Package("azurite", "3.37.0", ("azurite-blob",), "npm"),
+        Package("azurite", "3.38.0", ("azurite-blob",), "npm"),
         Package("github.com/fsouza/fake-gcs-server", "v1.56.1", ("fake-gcs-server",), "go"),
         Package("kubernetes-helm", "4.2.0", ("helm",)),
         Package("kubernetes-client", "1.34.3", ("kubectl",)),

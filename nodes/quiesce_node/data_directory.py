@@ -311,7 +311,7 @@ class DataDirectory:
         """Return the cluster ids recorded by `prepare_restore`, or an empty list if the record is unreadable."""
         try:
             return unseal_json_as(_PreparedRestores, self._prepared_path.read_bytes()).cluster_ids
-        except (OSError, MalformedObject, ValueError):
+        except OSError, MalformedObject, ValueError:
             return []
 
     def remove_restore_files(self) -> None:

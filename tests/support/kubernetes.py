@@ -74,8 +74,8 @@ def get_pod_spec(objects: Objects, owner: tuple[str, str]) -> dict[str, Any]:
 
 
 def get_container(objects: Objects, owner: tuple[str, str]) -> dict[str, Any]:
-    container: dict[str, Any]
-    (container,) = get_pod_spec(objects, owner)["containers"]
+    containers: list[dict[str, Any]] = get_pod_spec(objects, owner)["containers"]
+    (container,) = containers
     return container
 
 

@@ -5,13 +5,11 @@ from __future__ import annotations
 import os
 import random
 from collections.abc import Iterable
-from typing import TypeVar
 
 EXHAUSTIVE = bool(os.environ.get("EXHAUSTIVE"))
-Case = TypeVar("Case")
 
 
-def sample(cases: Iterable[Case], one_in: int) -> list[Case]:
+def sample[Case](cases: Iterable[Case], one_in: int) -> list[Case]:
     """Return one case in so many, the same in each process of pytest-xdist; with EXHAUSTIVE=1, all of them."""
     return list(cases)[:: 1 if EXHAUSTIVE else one_in]
 

@@ -11,11 +11,10 @@ import threading
 import time
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor
-from typing import Any, ParamSpec
+from typing import Any
 
 import pytest
 
-Arguments = ParamSpec("Arguments")
 _THREAD_POLL_S = 0.002
 # The gate of each thread that waits at one.
 _awaited_gates: list[ThreadGate] = []
@@ -121,7 +120,7 @@ class VirtualClocksLoop(JumpingLoop):
             super().run_forever()
 
 
-def in_virtual_time(test: Callable[Arguments, Coroutine[Any, Any, None]]) -> Callable[Arguments, None]:
+def in_virtual_time[**Arguments](test: Callable[Arguments, Coroutine[Any, Any, None]]) -> Callable[Arguments, None]:
     """Run an asynchronous test in a JumpingLoop. Its fixtures must be synchronous."""
 
     @functools.wraps(test)

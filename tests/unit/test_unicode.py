@@ -1,20 +1,12 @@
 """Apply, restore, check and the client's comparison of names do not depend on the version of Python."""
 
 import ast
-import base64
-import datetime as dt
 import hashlib
-import itertools
 import re
-import sys
-import unicodedata
 from collections.abc import Iterator
-from decimal import Decimal, InvalidOperation
 from pathlib import Path
 
 import pytest
-from hypothesis import example, given, settings
-from hypothesis import strategies as st
 
 import quiesce.client
 import quiesce.sql
@@ -23,14 +15,6 @@ import quiesce_core.orientdb
 import quiesce_core.records
 from dev.harness.paths import ROOT, locate_module
 from quiesce import unicode, unicode_tables
-from quiesce.indexing import InvalidKeyValue, KeyField, encode_value
-from quiesce.v1.databases_pb2 import ClassDefinition
-from quiesce_core.schema import constraints
-from tests.support.sampling import examples
-
-same_unicode = pytest.mark.skipif(
-    unicodedata.unidata_version != unicode_tables.UNICODE_VERSION, reason="the reference is Python 3.11"
-)
 
 CASE_METHODS = {"lower", "casefold"}
 TABLE_METHODS = CASE_METHODS | {
@@ -160,88 +144,6 @@ def test_tables_never_change():
     assert hashlib.sha256(str(tables).encode()).hexdigest()[:16] == "109329857e6eb259"
 
 
-@same_unicode
-@pytest.mark.extended
-def test_every_character_is_treated_as_in_python_3_11():
-    characters = "".join(map(chr, range(sys.maxunicode + 1)))
-    assert unicode.fold_case(characters) == characters.casefold()
-    assert unicode.to_upper_case(characters) == characters.upper()
-    assert unicode.to_lower_case(characters.replace("Σ", "")) == characters.replace("Σ", "").lower()
-    assert unicode.split_at_spaces(characters) == characters.split()
-    assert unicode.to_ascii_digits(characters) == re.sub(r"\d", lambda digit: str(int(digit[0])), characters)
-    assert unicode.is_printable("".join(filter(str.isprintable, characters)))
-    edges = [pair for pair in itertools.pairwise(characters) if pair[0].isprintable() != pair[1].isprintable()]
-    assert all(unicode.is_printable(character) == character.isprintable() for pair in edges for character in pair)
-
-
-@same_unicode
-@given(st.text("ΣΣaΑ1 .'\u0301ʰİ"))
-def test_sigma_at_the_end_of_a_word(text):
-    assert unicode.to_lower_case(text) == text.lower()
-
-
 def test_names_that_differ_in_a_later_unicode_version_do_not_collide():
     """In Unicode 16 the last character is a letter. So the sigma does not end the word, and becomes σ."""
     assert unicode.to_lower_case("AΣ\ua7cd") != unicode.to_lower_case("aς\ua7cd")
-
-
-@same_unicode
-@given(st.recursive(st.text() | st.text("\\xu0a7'\"é\xa0\U0001fae8\U0001f600"), st.lists), st.integers(2, 60))
-@settings(max_examples=examples(200))
-def test_short_repr(value, length):
-    text = repr(value)
-    assert unicode.format_short_repr(value, length) == (text if len(text) <= length else text[: length - 1] + "…")
-
-
-def read_bound(type_name: str, text: str) -> Decimal | None:
-    definition = ClassDefinition(name="A", properties=[{"name": "a", "type": type_name, "min": text}])
-    [constraint] = constraints.compile_constraints([definition])
-    return constraint.min
-
-
-def numbers(*usual: str) -> st.SearchStrategy[str]:
-    return st.sampled_from(usual) | st.sampled_from(usual) | st.text("01236 ٣\U00011f53", max_size=2)
-
-
-DATES = st.tuples(
-    st.sampled_from(["2026-", "2024-", "0000-", "٢٠٢٦-", "26-"]), numbers("2", "02", "12"), st.just("-"),
-    numbers("1", " 1", "29", "1٣", "31"), st.sampled_from([" ", "\u2003\t", "T"]), numbers("0", "23", "24", "٣"),
-    st.just(":"), numbers("5", "59"), st.just(":"), numbers("0", "59", "60", "61"), st.just(":"),
-    numbers("5", "999", "123456", "1234567"),
-).flatmap(lambda parts: st.sampled_from([4, 10, 11, 12]).map(lambda count: "".join(parts[:count])))  # fmt: skip
-
-
-@same_unicode
-@given(DATES)
-@example("2026-12-31 23:59:59:5")
-def test_dates_are_read_as_by_python_3_11(text):
-    expected = None
-    for form in ("%Y-%m-%d %H:%M:%S:%f", "%Y-%m-%d %H:%M:%S", "%Y-%m-%d"):
-        try:
-            expected = round(dt.datetime.strptime(text, form).replace(tzinfo=dt.UTC).timestamp() * 1000)
-        except ValueError:
-            continue
-    assert read_bound("DATETIME", text) == expected
-
-
-@same_unicode
-@given(st.text("1٣\U00011f53._e- \u2003\x1c", max_size=5))
-def test_bounds_are_read_as_by_python_3_11(text):
-    try:
-        expected = Decimal(text)
-    except InvalidOperation:
-        expected = None
-    assert read_bound("DECIMAL", text) == expected
-
-
-@same_unicode
-def test_base64_is_read_as_by_python_3_11():
-    texts = ["".join(text) for length in range(10) for text in itertools.product("B=", repeat=length)]
-    for text in (*texts, "BBBB\n", "BB B", "BBBé", "+/+/"):
-        try:
-            expected = b"\x02" + base64.b64decode(text, validate=True).replace(b"\x00", b"\x00\xff") + b"\x00\x00"
-        except ValueError:
-            with pytest.raises(InvalidKeyValue):
-                encode_value(KeyField("BINARY"), text)
-        else:
-            assert encode_value(KeyField("BINARY"), text) == expected

@@ -1,15 +1,27 @@
 name: Prepare
-description: Python and the cache of the Rust build. The runner has Rust, Go, Java, Maven and Chromium.
-inputs:
-  python:
-    description: The version of Python
-    required: true
+description: The toolchains, and the cache of the Rust build. The runner has Maven and Chromium.
 runs:
   using: composite
   steps:
     - uses: actions/setup-python@v6
       with:
-        python-version: ${{ inputs.python }}
+        python-version-file: .python-version
+    - uses: actions/setup-go@v6
+      with:
+        go-version-file: examples/go/go.mod
+    - uses: actions/setup-java@v5
+      with:
+        distribution: temurin
+        java-version: "25"
+    - uses: actions/setup-node@v6
+      with:
+        node-version: "26"
+    - name: Install Rust, and a GCC that supports C23
+      shell: bash
+      run: |
+        rustup toolchain install 1.100 --component clippy,rustfmt
+        rustup default 1.100
+        sudo update-alternatives --install /usr/bin/cc cc /usr/bin/gcc-14 100
     - uses: Swatinem/rust-cache@v2
       with:
         workspaces: core/native

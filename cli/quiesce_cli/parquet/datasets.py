@@ -111,7 +111,7 @@ def plan_columns(schema: Schema, class_name: str | None) -> tuple[list[PropertyC
 
     selected = list(properties.values())[:PARQUET_COLUMNS]
     names = _name_columns([declared.name for declared in selected])
-    columns = list(map(_plan_column, names, selected))
+    columns = list(map(_plan_column, names, selected, strict=True))
     return columns, len(properties) - len(selected)
 
 

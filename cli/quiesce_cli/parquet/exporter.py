@@ -241,5 +241,5 @@ def _find_day(zone: tzinfo, time_ms: int) -> int | None:
         starts = midnight.replace(tzinfo=zone), attach_time_zone(midnight, zone)
         is_start_of_day = any(start.astimezone(UTC) == instant for start in starts)
         return (day - EPOCH.date()).days if is_start_of_day else None
-    except (OverflowError, ValueError):
+    except OverflowError, ValueError:
         return None

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 import click
 
@@ -18,7 +17,6 @@ from quiesce_cli.terminal.options import find_credentials, get_timeout_s
 from quiesce_cli.terminal.output import Output
 from quiesce_core.base.store_timeouts import get_store_timeouts
 
-Result = TypeVar("Result")
 # Longer, because the coordinator records each refused restore in the audit log.
 _REFUSAL_PAUSE_S = 2.0
 _RESTART_WAIT_MS = 20_000
@@ -63,7 +61,7 @@ class DaemonStartWait:
         self._hint = hint
         self._deadline_s = time.monotonic() + wait_ms / 1000
 
-    def call(self, request: Callable[[], Result]) -> Result:
+    def call[Result](self, request: Callable[[], Result]) -> Result:
         """Call `request`, retrying connection failures until the deadline. Other errors are raised immediately."""
         reported_address = ""
         while True:
@@ -85,6 +83,6 @@ class DaemonStartWait:
             time.sleep(pause_s)
 
 
-def wait_for_coordinator(output: Output, request: Callable[[], Result]) -> Result:
+def wait_for_coordinator[Result](output: Output, request: Callable[[], Result]) -> Result:
     """Call `request`, allowing a single coordinator as much time to restart as a failover may take."""
     return DaemonStartWait(output, _RESTART_WAIT_MS).call(request)

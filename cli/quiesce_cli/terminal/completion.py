@@ -31,7 +31,7 @@ def _make_completer(fetch_candidates: Callable[[click.Context], Awaitable[Iterab
     def complete_prefix(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
         try:
             return [candidate for candidate in asyncio.run(fetch_with_timeout(ctx)) if candidate.startswith(incomplete)]
-        except (QuiesceError, TimeoutError):
+        except QuiesceError, TimeoutError:
             return []
 
     return complete_prefix

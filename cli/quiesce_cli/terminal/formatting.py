@@ -47,7 +47,7 @@ def get_os_user_name() -> str:
     """Return the operating system user name, which identifies this user to other operators."""
     try:
         return getpass.getuser()
-    except (KeyError, OSError):
+    except KeyError, OSError:
         # A container may run with a user id that has no name.
         return "somebody"
 

@@ -13,7 +13,7 @@ from contextlib import suppress
 from enum import Enum, auto
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 from click.shell_completion import CompletionItem
@@ -27,8 +27,6 @@ if TYPE_CHECKING:
     from quiesce.rpc.credentials import Credentials
     from quiesce_cli.terminal.repository_lookup import NamedRepository
 
-Decorated = TypeVar("Decorated", bound=Callable[..., Any])
-Value = TypeVar("Value")
 
 # The default of --timeout for commands that move data or wait for an election. The other commands use the default of
 # the client library, because a user is waiting at the prompt, and an unreachable cluster must be reported quickly.
@@ -37,7 +35,7 @@ _LONG_TIMEOUT_S = 30.0
 _OPTIONAL_SHARE = 0.5
 
 
-class ParsedValue(click.ParamType[Value]):
+class ParsedValue[Value](click.ParamType[Value]):
     """A click parameter type based on a `parse` function, which must raise ValueError for invalid input."""
 
     def __init__(self, name: str, parse: Callable[[str], Value]) -> None:
@@ -72,7 +70,7 @@ SECONDS = ParsedValue("duration", lambda text: parse_duration_ms(text) / 1000)
 RATE = ParsedValue("rate", parse_rate_bytes)
 
 
-class _Location(ParsedValue[Value]):
+class _Location[Value](ParsedValue[Value]):
     """A value that may be a directory."""
 
     def shell_complete(
@@ -294,7 +292,7 @@ def _parse_utc_time(text: str) -> str:
     return normalize_utc_time(text)
 
 
-def add_bucket_time_option(function: Decorated) -> Decorated:
+def add_bucket_time_option[Decorated: Callable[..., Any]](function: Decorated) -> Decorated:
     """Add `--bucket-time`, passed as `bucket_time: str | None`. `build_past_address` adds it to an address."""
     help_text = (
         "Read a versioned bucket as it was at TIME, to access backups that were deleted later. Requires --repository."
@@ -397,7 +395,7 @@ def find_key_holder_context(addresses: str, ctx: click.Context | None) -> tuple[
     return named_context if has_ca_key(context) else None
 
 
-def add_source_cluster_option(function: Decorated) -> Decorated:
+def add_source_cluster_option[Decorated: Callable[..., Any]](function: Decorated) -> Decorated:
     """Add `--source-cluster`, passed as `source_cluster: str`. Every command that accepts `latest` needs it."""
     help_text = (
         "Name or id of the cluster that took the snapshot. Required if `latest` is ambiguous because several "
@@ -474,7 +472,7 @@ def _record_explicit_addresses(ctx: click.Context, opts: Mapping[str, Any]) -> N
             ctx.meta[_EXPLICIT_ADDRESS_KEY + option.name] = addresses
 
 
-def _build_address_option(name: str, help_text: str) -> Callable[[Decorated], Decorated]:
+def _build_address_option[Decorated: Callable[..., Any]](name: str, help_text: str) -> Callable[[Decorated], Decorated]:
     return click.option(
         f"--{name}",
         envvar=f"QUIESCE_{name.upper()}",
@@ -490,7 +488,7 @@ cluster_option = _build_address_option("cluster", "Node addresses.")
 coordinator_option = _build_address_option("coordinator", "Coordinator addresses.")
 
 
-def skip_address_resolution(ctx: click.Context, _param: click.Parameter, value: Value) -> Value:
+def skip_address_resolution[Value](ctx: click.Context, _param: click.Parameter, value: Value) -> Value:
     """Disable address resolution. Used as the callback of options that let a command run without a cluster."""
     if value is not None:
         ctx.meta[_NO_ADDRESS_KEY] = True

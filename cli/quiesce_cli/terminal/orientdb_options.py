@@ -4,18 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
-from quiesce_cli.terminal.options import Decorated, ParsedValue
+from quiesce_cli.terminal.options import ParsedValue
 from quiesce_core.base.advanced_option import AdvancedOption
 from quiesce_core.orientdb.options import OptionSpec, list_declared_options, parse_bool, parse_name_list
 
-Options = TypeVar("Options")
 
-
-def add_option_flags(options_class: type[Any]) -> Callable[[Decorated], Decorated]:
+def add_option_flags[Decorated: Callable[..., Any]](options_class: type[Any]) -> Callable[[Decorated], Decorated]:
     """Add a flag for each field that declares help text, plus `--options` for options in OrientDB's syntax."""
 
     def decorate_command(command: Decorated) -> Decorated:
@@ -34,7 +32,9 @@ def add_option_flags(options_class: type[Any]) -> Callable[[Decorated], Decorate
     return decorate_command
 
 
-def _build_flag(name: str, default: object, option: OptionSpec) -> Callable[[Decorated], Decorated]:
+def _build_flag[Decorated: Callable[..., Any]](
+    name: str, default: object, option: OptionSpec
+) -> Callable[[Decorated], Decorated]:
     """Return the click option for a field. If the user omits the flag, its value is None or an empty tuple."""
     flag = f"--{option.flag}"
     help_settings: dict[str, Any] = {"cls": AdvancedOption if option.advanced else click.Option, "help": option.help}
@@ -49,7 +49,7 @@ def _build_flag(name: str, default: object, option: OptionSpec) -> Callable[[Dec
     )
 
 
-def apply_flags(options: Options, flag_values: Mapping[str, Any]) -> Options:
+def apply_flags[Options](options: Options, flag_values: Mapping[str, Any]) -> Options:
     """Return a copy of `options`, overridden by the flags that the user specified."""
     flags = {name: flag_values.get(name) for name, _, _ in list_declared_options(type(options))}
     changes = {

@@ -20,7 +20,7 @@ from copy import copy
 from dataclasses import KW_ONLY, dataclass
 from datetime import tzinfo
 from operator import attrgetter
-from typing import IO, TYPE_CHECKING, Any, Generic, Protocol, Self, TypeVar
+from typing import IO, TYPE_CHECKING, Any, Protocol, Self
 
 import click
 import msgspec
@@ -56,11 +56,9 @@ _COLUMN_SEPARATOR = "  "
 # because it must stay on one line to be copied and pasted.
 _WORD = re.compile(r" *(?:quiesce .*|(?:`[^`]*`|\S)+)")
 
-Item = TypeVar("Item")
-
 
 @dataclass(frozen=True, slots=True)
-class Column(Generic[Item]):
+class Column[Item]:
     """A column of a table, such as `Column("free disk", "disk.free_bytes", format_size, right=True)`."""
 
     label: str
@@ -169,7 +167,7 @@ class Output:
         """Print a part of a result as text."""
         click.echo(escape_control_characters(text), file=self._out)
 
-    def print_rows(
+    def print_rows[Item](
         self, items: Iterable[Item], columns: Sequence[Column[Item]], result: object, /, **extra: object
     ) -> None:
         """Print a table with a row for each item, or `result` with the `extra` fields as JSON or YAML.
@@ -438,7 +436,7 @@ def _format_yaml(json_form: Mapping[str, Any], *, is_ascii: bool) -> str:
     return text if text == escape_control_characters(text) else dump_yaml(escaped=True)
 
 
-class _ThrottledProgress(Generic[Item]):
+class _ThrottledProgress[Item]:
     """Rate-limited progress output. Emits the first update, at most one update per interval, and the final state."""
 
     _interval_s: float

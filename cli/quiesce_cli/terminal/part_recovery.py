@@ -6,6 +6,7 @@ same kind of report (`PartReport`), so its plans and results are also formatted 
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import click
@@ -29,7 +30,7 @@ from quiesce.v1.recovery_job_pb2 import (
     RecoverySelection,
 )
 from quiesce_cli.json_forms import format_enum
-from quiesce_cli.terminal.options import COUNT, Decorated, ParsedValue
+from quiesce_cli.terminal.options import COUNT, ParsedValue
 
 NOT_ATOMIC = "This requires several writes, so it is not atomic: clients can see partially applied changes."
 # In text output, the fields of a recreated or deleted record are truncated to this length. JSON output shows more.
@@ -56,7 +57,7 @@ add_steps_option = click.option(
 )
 
 
-def add_part_options(command: Decorated) -> Decorated:
+def add_part_options[Decorated: Callable[..., Any]](command: Decorated) -> Decorated:
     """Add the options for recovering only part of a database. `parse_part_options` validates their values."""
     options = (
         click.option(

@@ -79,7 +79,7 @@ def read_policy_file(path: Path) -> list[PolicyInFile]:
     except yaml.MarkedYAMLError as error:
         line = error.problem_mark.line + 1 if error.problem_mark else 1
         detail = f"line {line}: this is not valid YAML ({error.problem}). Note that a cron expression needs quotes"
-    except (yaml.YAMLError, RecursionError):
+    except yaml.YAMLError, RecursionError:
         detail = "it is not a YAML file"
     except _Mistake as mistake:
         detail = str(mistake)

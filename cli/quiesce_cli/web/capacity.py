@@ -11,7 +11,6 @@ import logging
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
 
 from quiesce.client.sql.statements import StatementThread
 from quiesce.errors import InvalidRequest, QuiesceError, StatementTooLarge, wrap_errors_after_change
@@ -29,8 +28,6 @@ from quiesce.limits import (
 from quiesce_core._native import MemoryLimit
 from quiesce_core.base.waiting import run_periodically
 from quiesce_core.server.shares import AdmissionController, Principal
-
-Result = TypeVar("Result")
 
 _REPORT_INTERVAL_S = 60.0
 _log = logging.getLogger(__name__)
@@ -97,7 +94,7 @@ class LimitedStatementThread(StatementThread):
         super().__init__(pool)
         self._memory = MemoryLimit(HTTP_STATEMENT_BYTES)
 
-    def _run_step(self, function: Callable[[], Result]) -> Result:
+    def _run_step[Result](self, function: Callable[[], Result]) -> Result:
         error: QuiesceError
         try:
             return super()._run_step(lambda: self._memory.call(function))  # type: ignore[no-any-return]

@@ -315,7 +315,7 @@ async def handle_export(request: WebRequest) -> Response:
         # The export failed before it wrote anything. This raises its error.
         await export_task
 
-    async def stream_chunks() -> AsyncGenerator[bytes, None]:
+    async def stream_chunks() -> AsyncGenerator[bytes]:
         chunk = first_chunk
         while chunk:
             yield chunk

@@ -103,7 +103,7 @@ class QueryService(query_pb2_grpc.QueryServicer, UserDirectory):
 
     async def Select(  # noqa: N802
         self, request: query_pb2.SelectRequest, context: Context
-    ) -> AsyncGenerator[query_pb2.SelectResponse, None]:
+    ) -> AsyncGenerator[query_pb2.SelectResponse]:
         """Run a SELECT in a worker thread and stream its rows in batches. One deadline covers the whole stream."""
         deadline_s = _compute_deadline_s()
         max_bytes = min(_BATCH_BYTES, get_max_response_bytes(request))
@@ -148,7 +148,7 @@ class QueryService(query_pb2_grpc.QueryServicer, UserDirectory):
     @contextlib.asynccontextmanager
     async def _admit_call(
         self, context: Context, *, streams: bool
-    ) -> AsyncGenerator[tuple[AsyncClient, StatementThread], None]:
+    ) -> AsyncGenerator[tuple[AsyncClient, StatementThread]]:
         """Wait for a statement slot, then yield the caller's client and a thread to run the statement.
 
         Raises:
@@ -200,7 +200,7 @@ def _compute_deadline_s() -> float:
 
 
 @contextlib.asynccontextmanager
-async def _enforce_deadline(deadline_s: float) -> AsyncGenerator[None, None]:
+async def _enforce_deadline(deadline_s: float) -> AsyncGenerator[None]:
     """Raise DeadlineExceeded if the block is still running at `deadline_s` on the event loop's clock."""
     try:
         async with asyncio.timeout_at(deadline_s):

@@ -232,7 +232,7 @@ def _is_unchanged_json(submitted: Any, served: Any) -> bool:
             _is_unchanged_json(submitted[key], served[key]) for key in served
         )
     if isinstance(submitted, list) and isinstance(served, list):
-        return len(submitted) == len(served) and all(map(_is_unchanged_json, submitted, served))
+        return len(submitted) == len(served) and all(map(_is_unchanged_json, submitted, served, strict=True))
     if isinstance(submitted, RoundedDouble) and is_number(served):
         return bool(convert(submitted, ValueType.DECIMAL) == convert(served, ValueType.DECIMAL))
     # Compare the types too, because `1 == True` in Python.

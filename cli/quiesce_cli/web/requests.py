@@ -7,7 +7,7 @@ import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import IO, Any, NamedTuple, TypeVar
+from typing import IO, Any, NamedTuple
 
 import msgspec
 from starlette.datastructures import Headers, QueryParams
@@ -52,8 +52,6 @@ from quiesce.limits import (
 from quiesce_cli.json_forms import encode_hook
 from quiesce_cli.web.capacity import WebCapacity
 from quiesce_core.server.shares import SOLE_USER, CallerClass, Principal, Slot
-
-Result = TypeVar("Result")
 
 JSON = "application/json; charset=utf-8"
 TEXT = "text/plain; charset=utf-8"
@@ -141,7 +139,7 @@ class WebRequest:
                 chunks.append(chunk)
         return b"".join(chunks)
 
-    async def parse_body(self, parse: Callable[[bytes], Result]) -> Result:
+    async def parse_body[Result](self, parse: Callable[[bytes], Result]) -> Result:
         """Read and parse the body. A large body is parsed in a thread, to avoid blocking the event loop."""
         body = await self.read_body()
         return parse(body) if len(body) <= SMALL_BODY_BYTES else await self.run_in_thread(lambda _: parse(body))
@@ -185,7 +183,7 @@ class WebRequest:
         elif size_bytes:
             self._memory = self.cleanup.enter_context(self.capacity.memory.acquire(self.session.principal, size_bytes))
 
-    async def run_in_thread(self, work: Callable[[StatementThread], Result]) -> Result:
+    async def run_in_thread[Result](self, work: Callable[[StatementThread], Result]) -> Result:
         """Wait for a statement slot, then run `work` in a worker thread with limits on memory and time.
 
         If the client disconnects, a read-only statement is cancelled, but a write runs to completion.

@@ -97,7 +97,7 @@ async def list_readable_snapshots(records: AsyncSnapshotRecords) -> dict[str, An
         except RepositoryMissing:
             # No backup has created it yet.
             return []
-        except (TimeoutError, QuiesceError):
+        except TimeoutError, QuiesceError:
             return None
 
     names = sorted(await records.list_repositories(), key=lambda name: name != DEFAULT_REPOSITORY)

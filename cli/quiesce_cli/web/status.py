@@ -10,7 +10,7 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from http import HTTPStatus
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary
 from zoneinfo import ZoneInfo
 
@@ -53,7 +53,6 @@ _NO_BACKUPS: dict[str, dict[str, Any]] = {
     "retention": {"decisions": {}},
     "readable-snapshots": {"snapshots": [], "unreadable": []},
 }
-Result = TypeVar("Result")
 
 
 class StatusPage:
@@ -129,7 +128,7 @@ class StatusPage:
         """Return the backup overview. The `zone` query parameter sets the calendar's time zone."""
         try:
             zone = ZoneInfo(request.options.get("zone", "UTC"))
-        except (KeyError, ValueError, OSError):
+        except KeyError, ValueError, OSError:
             zone = ZoneInfo("UTC")
         return await self._get_backup_reader(request).read_overview(
             await self._fetch_lineage(request), zone, lambda: self._fetch_report(request)
@@ -217,7 +216,7 @@ class StatusPage:
         statement = SubmittedStatement(await _read_statement_text(request), graph=True, limit=STATUS_VERTICES)
         return await self._execute(request, statement, _build_graph_json)
 
-    async def _execute(
+    async def _execute[Result](
         self, request: WebRequest, statement: SubmittedStatement, render: Callable[[StatementExecution], Result]
     ) -> Result:
         name = request.get_path_argument(1)
@@ -276,7 +275,7 @@ def parse_login_body(body: bytes) -> tuple[str, str]:
     try:
         payload = decode_submitted_json(body, dict[str, str])
         return payload["user"], payload["password"]
-    except (InvalidDocument, KeyError):
+    except InvalidDocument, KeyError:
         # Suppress the cause, because it may contain the password.
         raise InvalidRequest(detail="a login requires the `user` and `password` fields") from None
 
@@ -286,7 +285,7 @@ def parse_link_body(body: bytes) -> str:
     try:
         payload: dict[str, str] = decode_submitted_json(body, dict[str, str])
         return payload["secret"]
-    except (InvalidDocument, KeyError):
+    except InvalidDocument, KeyError:
         # Suppress the cause, because it may contain the secret.
         raise InvalidRequest(detail="a login with a link requires the `secret` field") from None
 
@@ -329,7 +328,7 @@ async def _read_statement_text(request: WebRequest) -> str:
     try:
         payload = await request.parse_body(lambda body: decode_submitted_json(body, dict[str, str]))
         return str(payload["command"])
-    except (InvalidDocument, KeyError):
+    except InvalidDocument, KeyError:
         raise InvalidRequest(detail="the body must be a JSON object with a `command` field") from None
 
 

@@ -40,7 +40,7 @@ async def fetch_traffic(client: AsyncClient, options: Mapping[str, str]) -> dict
     async def fetch_rate(node_id: int) -> tuple[RequestRate, int]:
         try:
             rate = (await client.admin.request_rate(node_id, period_s, timeout=NODE_STATUS_TIMEOUT_S)).proto
-        except (NotAllowed, NotAuthenticated):
+        except NotAllowed, NotAuthenticated:
             raise
         except QuiesceError:
             # Draw no line for a node that is down. The conditions at the top of the page explain why.

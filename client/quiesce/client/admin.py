@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Generic, TypeVar, cast
+from typing import cast
 
 from google.protobuf.message import Message
 
@@ -23,11 +23,9 @@ from quiesce.records import arguments
 from quiesce.records.arguments import Duration
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.conversion import to_duration_ms
-from quiesce.rpc.method import Idempotency, ResponseT, RpcCall
+from quiesce.rpc.method import Idempotency, RpcCall
 from quiesce.tasks import ask_all, cancel_tasks
 from quiesce.v1.node_pb2 import Member, MemberList, NodeStatus
-
-_SentT = TypeVar("_SentT", bound=Message)
 
 
 class AsyncAdmin:
@@ -433,7 +431,7 @@ class AsyncAdmin:
         return self._calls.timeout_s if timeout is None else arguments.to_seconds("timeout", timeout)
 
 
-class NodeCall(Generic[ResponseT]):
+class NodeCall[ResponseT: Message]:
     """A call that only one particular node may answer.
 
     The call names that node in its metadata. Any other node relays it, so the client needs no direct route, and it does
@@ -490,7 +488,7 @@ class NodeCall(Generic[ResponseT]):
         if self._node_id not in members:
             raise UnknownNode(node_id=self._node_id, known=", ".join(map(str, sorted(members))))
 
-    async def _send_through(self, route: str, call: RpcCall[_SentT]) -> _SentT:
+    async def _send_through[SentT: Message](self, route: str, call: RpcCall[SentT]) -> SentT:
         addressed_call = replace(call, metadata=((NODE_ID_KEY, str(self._node_id)),))
         timeout_s = self._attempts.check_remaining_s(clocks.monotonic())
         return await self._calls.connections.call(route, addressed_call, timeout_s)

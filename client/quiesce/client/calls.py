@@ -18,8 +18,10 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from random import Random
 from typing import TYPE_CHECKING, Any
 
+from google.protobuf.message import Message
+
 from quiesce import clocks
-from quiesce.client.connections import Connection, ConnectionPool, Request, Response, build_selector
+from quiesce.client.connections import Connection, ConnectionPool, build_selector
 from quiesce.client.discovery import Discovery
 from quiesce.client.retries import LOST_ATTEMPT, RetryState, is_server_lost, is_unanswered, to_routing_event
 from quiesce.client.routing import NodeNotLeading, NodeResponded, Router, RoutingTarget
@@ -44,7 +46,7 @@ from quiesce.limits import CLIENT_REQUESTS
 from quiesce.records import arguments
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.credentials import Credentials
-from quiesce.rpc.method import Idempotency, ResponseT, RpcCall
+from quiesce.rpc.method import Idempotency, RpcCall
 from quiesce.v1 import node_pb2
 from quiesce.v1.records_pb2 import READ_CONSISTENCY_LINEARIZABLE
 
@@ -109,12 +111,13 @@ class CallDispatcher:
         total_s = self._limit_timeout(total_s)
         return RetryState(operation, idempotency, clocks.monotonic(), total_s, self._random)
 
-    async def call_any_node(self, call: RpcCall[ResponseT]) -> ResponseT:
+    async def call_any_node[ResponseT: Message](self, call: RpcCall[ResponseT]) -> ResponseT:
         """Send a call to any serving node, with retries."""
         attempts = self.new_retry_state(call.method.operation, call.idempotency)
-        return await self.call_with_retries(build_selector(call), call.request, attempts)
+        response: ResponseT = await self.call_with_retries(build_selector(call), call.request, attempts)
+        return response
 
-    async def call_leader(
+    async def call_leader[ResponseT: Message](
         self, call: RpcCall[ResponseT], timeout_s: float | None = None, *, may_move: bool = False
     ) -> ResponseT:
         """Send a call to the leader, with retries.
@@ -124,9 +127,12 @@ class CallDispatcher:
         """
         attempts = self.new_retry_state(call.method.operation, call.idempotency, timeout_s)
         attempts.may_move = may_move
-        return await self.call_with_retries(build_selector(call), call.request, attempts, target=RoutingTarget.LEADER)
+        response: ResponseT = await self.call_with_retries(
+            build_selector(call), call.request, attempts, target=RoutingTarget.LEADER
+        )
+        return response
 
-    async def call_with_retries(
+    async def call_with_retries[Request, Response](
         self,
         select_method: Callable[[Connection], UnaryUnaryMultiCallable[Request, Response]],
         request: Request,
@@ -166,14 +172,14 @@ class CallDispatcher:
         finally:
             slots.release()
 
-    async def stream_with_retries(
+    async def stream_with_retries[Request, Response](
         self,
         select_method: Callable[[Connection], UnaryStreamMultiCallable[Request, Response]],
         request: Request,
         attempts: RetryState,
         *,
         target: RoutingTarget = RoutingTarget.SERVING,
-    ) -> AsyncGenerator[Response, None]:
+    ) -> AsyncGenerator[Response]:
         """Open a server stream on a suitable node and yield its responses.
 
         Failures are retried only until the first response has been delivered. The call's timeout restarts after each
@@ -343,7 +349,7 @@ def _knows_leader(status: node_pb2.NodeStatus) -> bool:
     return status.leader_id != 0
 
 
-async def fetch_pages(
+async def fetch_pages[ResponseT: Message](
     send: Callable[[RpcCall[ResponseT]], Awaitable[ResponseT]], call: RpcCall[ResponseT]
 ) -> list[ResponseT]:
     """Fetch every page of a paginated call. Its request must have `page_token`, and its response `next_page_token`."""

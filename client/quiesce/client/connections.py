@@ -13,9 +13,10 @@ import secrets
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Self, cast
 
 import grpc.aio
+from google.protobuf.message import Message
 
 from quiesce import clocks
 from quiesce.addresses import split_address
@@ -36,7 +37,7 @@ from quiesce.rpc.channel import wait_for_pending_results
 from quiesce.rpc.connect_errors import NOT_CONNECTED, explain_connect_error
 from quiesce.rpc.credentials import Credentials, Metadata, build_auth_metadata
 from quiesce.rpc.leader_hints import REQUIRE_LEADER_KEY, LeaderCallback, send_request
-from quiesce.rpc.method import ResponseT, RpcCall
+from quiesce.rpc.method import RpcCall
 from quiesce.rpc.tls import TrustedAuthorities, read_system_authorities
 from quiesce.v1 import records_pb2_grpc
 from quiesce.v1.records_pb2 import ScanRequest
@@ -54,8 +55,6 @@ if TYPE_CHECKING:
     )
     from quiesce.v1.records_pb2_grpc import RecordsAsyncStub
 
-Request = TypeVar("Request")
-Response = TypeVar("Response")
 
 CLUSTER_ID_KEY = "quiesce-cluster-id"
 # Names the node that a call is about. Any other node relays the call to it, and never answers in its place.
@@ -118,7 +117,7 @@ class Connection:
             "/quiesce.v1.Records/Scan", request_serializer=ScanRequest.SerializeToString
         )
 
-    def send(
+    def send[Request, Response](
         self,
         select_method: Callable[[Connection], UnaryUnaryMultiCallable[Request, Response]],
         request: Request,
@@ -169,7 +168,7 @@ class ConnectionPool(ProcessLocal):
         self._streams: set[grpc.aio.UnaryStreamCall[Any, Any]] = set()
         # The event loop that owns the channels, and the generator that detects its shutdown.
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._loop_watcher: AsyncGenerator[None, None] | None = None
+        self._loop_watcher: AsyncGenerator[None] | None = None
         self._disconnect_callbacks: list[Callable[[], Awaitable[None]]] = []
         self._closed = False
         self._disconnecting = False
@@ -301,7 +300,7 @@ class ConnectionPool(ProcessLocal):
             round_trip_s = min(round_trips_s.values(), default=math.inf)
         return PROBE_TIMEOUT_S + (_PROBE_ROUND_TRIPS * round_trip_s if round_trip_s < math.inf else 0.0)
 
-    async def call(
+    async def call[ResponseT: Message](
         self, address: str, call: RpcCall[ResponseT], timeout_s: float, *, any_cluster: bool = False
     ) -> ResponseT:
         """Send a call to one daemon, without retries. `timeout_s` includes the time for connecting."""
@@ -309,7 +308,7 @@ class ConnectionPool(ProcessLocal):
             started_s = clocks.monotonic()
             await self.connect(address, timeout_s)
             timeout_s -= clocks.monotonic() - started_s
-        return await self.send_unary(
+        response: ResponseT = await self.send_unary(
             self.get_connection(address),
             build_selector(call),
             call.request,
@@ -318,8 +317,11 @@ class ConnectionPool(ProcessLocal):
             any_cluster=any_cluster,
             metadata=call.metadata,
         )
+        return response
 
-    def stream(self, address: str, call: RpcCall[ResponseT], idle_s: float) -> AsyncGenerator[ResponseT, None]:
+    def stream[ResponseT: Message](
+        self, address: str, call: RpcCall[ResponseT], idle_s: float
+    ) -> AsyncGenerator[ResponseT]:
         """Read a stream from one daemon, without retries. Wait at most `idle_s` for each response."""
         return self.read_stream(
             address,
@@ -331,7 +333,7 @@ class ConnectionPool(ProcessLocal):
             metadata=call.metadata,
         )
 
-    async def send_unary(
+    async def send_unary[Request, Response](
         self,
         connection: Connection,
         select_method: Callable[[Connection], UnaryUnaryMultiCallable[Request, Response]],
@@ -366,7 +368,7 @@ class ConnectionPool(ProcessLocal):
             del connection
         raise error
 
-    async def read_stream(
+    async def read_stream[Response](
         self,
         address: str,
         select_method: Callable[[Connection], UnaryStreamMultiCallable[Any, Response]],
@@ -378,7 +380,7 @@ class ConnectionPool(ProcessLocal):
         any_cluster: bool = False,
         metadata: Metadata = (),
         affinity: ServerAffinity | None = None,
-    ) -> AsyncGenerator[Response, None]:
+    ) -> AsyncGenerator[Response]:
         """Open a stream to one daemon and yield its responses. Closing the generator cancels the stream.
 
         Wait at most `first_timeout_s` for the first response, and `idle_timeout_s` for each later one. Errors are
@@ -483,7 +485,7 @@ class ConnectionPool(ProcessLocal):
         with contextlib.suppress(StopIteration):
             self._loop_watcher.asend(None).send(None)
 
-    async def _wait_for_loop_end(self) -> AsyncGenerator[None, None]:
+    async def _wait_for_loop_end(self) -> AsyncGenerator[None]:
         try:
             yield
         except GeneratorExit:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from quiesce.client import schema
 from quiesce.client.raw import AsyncRawClient, to_read_consistency
@@ -26,8 +26,6 @@ if TYPE_CHECKING:
     from quiesce.client.sql.transactions import AsyncTransaction
     from quiesce.sql.execution import WriteStatement
     from quiesce.sql.syntax import Select
-
-Result = TypeVar("Result")
 
 
 class AsyncDatabase:
@@ -286,9 +284,7 @@ class AsyncDatabase:
             await change.write_if_unchanged(change.function(document))
         return change.record
 
-    def watch(
-        self, *, after: WatchToken | str | None = None, progress: bool = False
-    ) -> AsyncGenerator[WatchEvent, None]:
+    def watch(self, *, after: WatchToken | str | None = None, progress: bool = False) -> AsyncGenerator[WatchEvent]:
         """Yield the database's committed transactions in order, without gaps or duplicates.
 
         The change log must be enabled. If a node fails, the watch continues on another node. To follow a database from
@@ -329,7 +325,7 @@ class AsyncDatabase:
         timeout: Duration | None = None,
         stale: bool = False,
         min_index: int = 0,
-    ) -> AsyncGenerator[Row, None]:
+    ) -> AsyncGenerator[Row]:
         """Run a SELECT or TRAVERSE in OrientDB's SQL, and iterate over its rows.
 
         All rows come from one consistent state. The query runs in this process while you iterate, so most errors are
@@ -437,7 +433,7 @@ class AsyncDatabase:
 
         return AsyncTransaction(self._raw, self.name)
 
-    async def run_transaction(
+    async def run_transaction[Result](
         self, function: Callable[[AsyncTransaction], Awaitable[Result]], *, timeout: Duration | None = None
     ) -> Result:
         """Call a function in a transaction and commit it, retrying if it conflicts with another transaction.

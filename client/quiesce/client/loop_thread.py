@@ -12,15 +12,13 @@ import weakref
 from _thread import allocate_lock
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator
 from contextvars import Context
-from typing import Any, Generic, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from quiesce import clocks
 from quiesce.client.lifecycle import ProcessLocal, process
 from quiesce.durations import CANCEL_GRACE_S, STOP_TIMEOUT_S
 from quiesce.errors import ClientClosed
 from quiesce.interrupts import repeat_ignored_interrupts
-
-Result = TypeVar("Result")
 
 
 class ClientLoop(asyncio.SelectorEventLoop):
@@ -46,13 +44,13 @@ class ClientLoop(asyncio.SelectorEventLoop):
             return asyncio.Handle(callback, args, self, context)
 
 
-def run_coroutine(coroutine: Coroutine[Any, Any, Result]) -> Result:
+def run_coroutine[Result](coroutine: Coroutine[Any, Any, Result]) -> Result:
     """Run a coroutine like `asyncio.run`. Use this for an asynchronous client while other clients are open."""
     with asyncio.Runner(loop_factory=ClientLoop) as runner:
         return runner.run(coroutine)
 
 
-class _Call(Generic[Result]):
+class _Call[Result]:
     """A coroutine that one thread hands to the loop, and may then wait for.
 
     Ctrl-C can interrupt that thread between any two instructions. `concurrent.futures.Future` does not survive this,
@@ -230,7 +228,7 @@ class LoopThread(ProcessLocal):
         self._running: _RunningLoop | None = None
         self._closed = False
 
-    def run(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
+    def run[Result](self, coroutine: Coroutine[Any, Any, Result]) -> Result:
         """Run a coroutine in the background event loop, and block the calling thread until it has a result.
 
         This is how the synchronous client calls the asynchronous one. The loop is started if necessary.
@@ -274,7 +272,7 @@ class LoopThread(ProcessLocal):
         else:
             self._running.run_cleanup(coroutine, wait=wait)
 
-    def iterate(self, stream: AsyncIterator[Result]) -> Generator[Result, None, None]:
+    def iterate[Result](self, stream: AsyncIterator[Result]) -> Generator[Result]:
         """Yield the items of an asynchronous stream."""
 
         async def read_next_item() -> Result:

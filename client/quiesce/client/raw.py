@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from quiesce import clocks
 from quiesce.client import schema
@@ -39,7 +39,6 @@ if TYPE_CHECKING:
     from quiesce.client.sql.single_reads import KnownDefinition
     from quiesce.client.sql.views import NodeView
 
-Response = TypeVar("Response")
 
 _OPERATIONS_HINT = "operations, such as [create(...)]"
 
@@ -169,7 +168,7 @@ class AsyncRawClient:
             await self.writes.wait_for_abandoned_writes(attempts)
         return await self.calls.call_with_retries(lambda node: node.get, request, attempts)
 
-    def watch(self, database: str, *, after: str | None = None) -> AsyncGenerator[RawWatchEvent, None]:
+    def watch(self, database: str, *, after: str | None = None) -> AsyncGenerator[RawWatchEvent]:
         """Watch a database without decoding the changed records. Progress events are always included."""
         return stream_raw_events(self.calls, build_watch_request(arguments.check_database_name(database), after))
 
@@ -185,7 +184,7 @@ class AsyncRawClient:
         limit: int = 0,
         resume: bool = False,
         timeout_s: float | None = None,
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Stream a scan as serialized ScanResponse batches. See `AsyncDatabase.scan` for the arguments.
 
         This lets Quiesce's own tools process whole batches without creating an object for each record.
@@ -371,9 +370,9 @@ class AsyncRawClient:
             await self.writes.wait_for_abandoned_writes(attempts)
         return attempts
 
-    async def _scan_after_pending_writes(
-        self, batches: AsyncGenerator[Response, None], timeout_s: float | None
-    ) -> AsyncGenerator[Response, None]:
+    async def _scan_after_pending_writes[Response](
+        self, batches: AsyncGenerator[Response], timeout_s: float | None
+    ) -> AsyncGenerator[Response]:
         """Start a scan after all earlier writes of this client are settled."""
         async with contextlib.aclosing(batches):
             await self.writes.wait_for_abandoned_writes(

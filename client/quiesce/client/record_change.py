@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 from quiesce import clocks
 from quiesce.client.results import GetResult, WriteResult
@@ -26,7 +26,7 @@ from quiesce.records.record import remove_assigned_keys
 from quiesce.v1.records_pb2 import Operation
 
 # Returns the new fields of a record, or None to leave the record unchanged.
-ChangeFunction: TypeAlias = Callable[[Document], Mapping[str, Any] | None]
+type ChangeFunction = Callable[[Document], Mapping[str, Any] | None]
 _FUNCTION_HINT = 'a function, such as `lambda person: {**person, "born": 1815}`'
 
 # After a conflict, no write starts in this last part of the timeout. It might not be answered in time, and the caller

@@ -155,7 +155,7 @@ class AsyncScan(_ScanProgress, AsyncIterator[Record]):
         ['Ada', 'Grace']
     """
 
-    def __init__(self, batches: AsyncGenerator[bytes, None]) -> None:
+    def __init__(self, batches: AsyncGenerator[bytes]) -> None:
         """Wrap a stream of serialized ScanResponse messages."""
         self.batches = batches
         self._records: Iterator[records_pb2.Record] = iter(())
@@ -184,7 +184,7 @@ class Scan(_ScanProgress, Iterator[Record]):
         ['Ada', 'Grace']
     """
 
-    def __init__(self, batches: Generator[bytes, None, None]) -> None:
+    def __init__(self, batches: Generator[bytes]) -> None:
         """Wrap a stream of serialized ScanResponse messages."""
         self._batches = batches
         self._records: Iterator[records_pb2.Record] = iter(())
@@ -207,7 +207,7 @@ class Scan(_ScanProgress, Iterator[Record]):
 
 async def scan_batches(
     calls: CallDispatcher, request: ScanRequest, *, resume: bool, timeout_s: float | None
-) -> AsyncGenerator[bytes, None]:
+) -> AsyncGenerator[bytes]:
     """Yield the batches of a scan as serialized ScanResponse messages.
 
     If the node fails midway and `resume` is set, continue on another node after the last delivered record. This is

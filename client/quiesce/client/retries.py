@@ -12,7 +12,6 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from random import Random
-from typing import Generic, TypeVar
 
 from quiesce import clocks
 from quiesce.client.routing import (
@@ -38,8 +37,6 @@ from quiesce.errors import (
 )
 from quiesce.rpc.connect_errors import extract_cause
 from quiesce.rpc.method import Idempotency
-
-Item = TypeVar("Item")
 
 # Added to the error of a rejected retry, because the rejection does not prove that earlier attempts had no effect.
 LOST_ATTEMPT = "An earlier attempt received no response and may have been applied"
@@ -254,7 +251,7 @@ class RetryState:
         await asyncio.sleep(min(backoff_s, self.check_remaining_s(clocks.monotonic()) / 2))
 
 
-class SharedTimer(Generic[Item]):
+class SharedTimer[Item]:
     """Calls `on_due` with each item whose time has come, unless the item was discarded before.
 
     Almost all requests are answered long before their time. Setting and cancelling a timer of the event loop for each

@@ -211,7 +211,7 @@ def build_watch_request(database: str, after: WatchToken | str | None) -> WatchR
     return WatchRequest(database=database, after=None if unchecked is None else unchecked.to_message())
 
 
-async def join_fragments(messages: AsyncGenerator[WatchResponse, None]) -> AsyncGenerator[WatchResponse, None]:
+async def join_fragments(messages: AsyncGenerator[WatchResponse]) -> AsyncGenerator[WatchResponse]:
     """Yield the responses of a stream, reassembling any that were split into fragments. Close the stream at the end."""
     fragments: list[bytes] = []
     async with contextlib.aclosing(messages):
@@ -233,7 +233,7 @@ def _is_after_takeover(response: WatchResponse, takeover: ChangePosition | None)
     return not response.changes or ChangePosition.from_message(response.changes[-1].position) > takeover
 
 
-async def stream_changes(calls: CallDispatcher, request: WatchRequest) -> AsyncGenerator[WatchResponse, None]:
+async def stream_changes(calls: CallDispatcher, request: WatchRequest) -> AsyncGenerator[WatchResponse]:
     """Yield a database's change feed indefinitely, hiding node failures by reopening the stream.
 
     This modifies `request`: each response's resume token is saved in `request.after`, so that the next stream
@@ -263,7 +263,7 @@ async def stream_changes(calls: CallDispatcher, request: WatchRequest) -> AsyncG
                 raise
 
 
-async def _read_one_stream(calls: CallDispatcher, request: WatchRequest) -> AsyncGenerator[WatchResponse, None]:
+async def _read_one_stream(calls: CallDispatcher, request: WatchRequest) -> AsyncGenerator[WatchResponse]:
     """Open a stream at any node that responds before the client's timeout, and yield its responses until it breaks."""
     attempts = calls.new_retry_state("the watch", Idempotency.READ_ONLY)
     # A resume position is only meaningful to the cluster that issued it.
@@ -279,9 +279,7 @@ async def _read_one_stream(calls: CallDispatcher, request: WatchRequest) -> Asyn
             yield response
 
 
-async def stream_events(
-    calls: CallDispatcher, request: WatchRequest, *, progress: bool
-) -> AsyncGenerator[WatchEvent, None]:
+async def stream_events(calls: CallDispatcher, request: WatchRequest, *, progress: bool) -> AsyncGenerator[WatchEvent]:
     """Yield the events of a watch, as described in `AsyncDatabase.watch`."""
     async with contextlib.aclosing(stream_raw_events(calls, request)) as events:
         async for event in events:
@@ -289,7 +287,7 @@ async def stream_events(
                 yield event.decode()
 
 
-async def stream_raw_events(calls: CallDispatcher, request: WatchRequest) -> AsyncGenerator[RawWatchEvent, None]:
+async def stream_raw_events(calls: CallDispatcher, request: WatchRequest) -> AsyncGenerator[RawWatchEvent]:
     """Yield the events of a watch, including progress events, without decoding their records."""
     time_ms = 0
     async with contextlib.aclosing(stream_changes(calls, request)) as responses:

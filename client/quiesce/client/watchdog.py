@@ -10,12 +10,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from google.protobuf.message import Message
 
 from quiesce import clocks
-from quiesce.client.connections import Connection, ConnectionPool, Request, Response, ServerAffinity
+from quiesce.client.connections import Connection, ConnectionPool, ServerAffinity
 from quiesce.client.retries import RetryState, SharedTimer
 from quiesce.errors import DeadlineExceeded, QuiesceError, Unavailable
 from quiesce.rpc.credentials import Metadata
@@ -25,7 +25,6 @@ from quiesce.tasks import cancel_tasks
 if TYPE_CHECKING:
     from grpc.aio import UnaryUnaryMultiCallable
 
-Status = TypeVar("Status")
 
 # A server is probed when an attempt has waited this long for it, and again at this interval.
 PROBE_INTERVAL_S = 1.0
@@ -41,7 +40,7 @@ NO_ANSWER_TO_PROBE = "it did not answer a health check"
 
 
 @dataclass(frozen=True, slots=True)
-class Probe(Generic[Status]):
+class Probe[Status]:
     """A small request that shows whether a server is running."""
 
     select_method: Callable[[Connection], UnaryUnaryMultiCallable[Any, Status]]
@@ -55,13 +54,13 @@ HEALTH_CHECK: Probe[bytes] = Probe(
 
 
 @dataclass(frozen=True, slots=True)
-class _SentProbe(Generic[Status]):
+class _SentProbe[Status]:
     answer: asyncio.Task[Status | QuiesceError]
     sent_s: float
 
 
 @dataclass(eq=False, slots=True)
-class _Attempt(Generic[Status]):
+class _Attempt[Status]:
     """A request that is waiting for its response."""
 
     address: str
@@ -75,7 +74,7 @@ class _Attempt(Generic[Status]):
     interruption: asyncio.Timeout
 
 
-class Watchdog(Generic[Status]):
+class Watchdog[Status]:
     """Supervises the attempts that are sent through `connections`. Attempts on one server share their probes."""
 
     def __init__(self, connections: ConnectionPool, probe: Probe[Status]) -> None:
@@ -99,7 +98,7 @@ class Watchdog(Generic[Status]):
             await self._spare_connections.close()
             self._spare_connections = None
 
-    async def call(
+    async def call[Request, Response](
         self,
         address: str,
         attempts: RetryState,
@@ -141,7 +140,7 @@ class Watchdog(Generic[Status]):
         request: Any,
         is_suitable: Callable[[Status], bool] | None = None,
         metadata: Metadata = (),
-    ) -> AsyncGenerator[Any, None]:
+    ) -> AsyncGenerator[Any]:
         """Like `call`, for a stream. It is supervised until its first response, because it cannot be retried later.
 
         From then on, the call's timeout limits the silence between two responses.
@@ -196,7 +195,7 @@ class Watchdog(Generic[Status]):
             raise
         return self._connections.get_connection(address)
 
-    async def _supervise(self, attempt: _Attempt[Status], response: Awaitable[Response]) -> Response:
+    async def _supervise[Response](self, attempt: _Attempt[Status], response: Awaitable[Response]) -> Response:
         """Wait for a response, and probe the server while it is overdue."""
         attempts = attempt.call
         # A request that cannot be sent again stays, because its only chance is that this server responds.

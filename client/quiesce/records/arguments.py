@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import timedelta
-from typing import Any, ParamSpec, TypeVar, cast
+from typing import Any, cast
 
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
@@ -24,9 +24,6 @@ Duration = float | timedelta
 # A sequence for positional parameters (`?`), or a mapping for named parameters (`:name`).
 SqlParameters = Sequence[Any] | Mapping[str, Any]
 
-Item = TypeVar("Item")
-Fields = ParamSpec("Fields")
-MessageT = TypeVar("MessageT", bound=Message)
 _MAX_VALUE_CHARACTERS = 60
 # How error messages describe the values that each protobuf field type accepts.
 _EXPECTED_BY_TYPE = {
@@ -61,7 +58,7 @@ def check_text(name: str, value: str, description: str) -> str:
     return value
 
 
-def build_message(
+def build_message[**Fields, MessageT: Message](
     message_class: Callable[Fields, MessageT], /, *args: Fields.args, **fields: Fields.kwargs
 ) -> MessageT:
     """Build a protobuf message, and report an invalid field as an invalid argument of the same name.
@@ -71,7 +68,7 @@ def build_message(
     """
     try:
         message = message_class(*args, **fields)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         # Try the fields one at a time to find the invalid one.
         for name, value in fields.items():
             _check_field(message_class, name, value)
@@ -90,7 +87,7 @@ def build_operation(name: str, /, **fields: Any) -> Operation:
     try:
         # Pass the fields as a dict. A nested message would be copied, which costs more than everything else here.
         return cast("Operation", operation_class(**{name: fields}))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         build_message(type(getattr(Operation(), name)), **fields)
         raise
 
@@ -99,7 +96,7 @@ def _check_field(message_class: Callable[..., Message], name: str, value: object
     """Raise InvalidRequest if protobuf rejects `value` for the field `name`."""
     try:
         message_class(**{name: value})
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         field = message_class().DESCRIPTOR.fields_by_name[name]
         message_type = field.message_type
         expected = f"of type {message_type.name}" if message_type else _EXPECTED_BY_TYPE[field.cpp_type]
@@ -133,7 +130,7 @@ def check_record_id(name: str, value: RID | str) -> RID:
     return rid
 
 
-def check_list(name: str, value: Iterable[Item], description: str) -> Sequence[Item]:
+def check_list[Item](name: str, value: Iterable[Item], description: str) -> Sequence[Item]:
     """Return a collection as a sequence. A single string, dict or RID is rejected, even though it is iterable."""
     if type(value) is list:
         # The checks for abstract classes below are slow, and each read and write passes here.

@@ -157,7 +157,7 @@ def _decode_by_type_code(text: bytes, code: str) -> Any:
         return _decode_inferring_type(text)
     try:
         return decode(text)
-    except (msgspec.DecodeError, ValueError, ArithmeticError, QuiesceError):
+    except msgspec.DecodeError, ValueError, ArithmeticError, QuiesceError:
         value = _decode_inferring_type(text)
         # An integer of more than 64 bits can only be written back as a DECIMAL.
         return Decimal(value) if type(value) is int and not -(1 << 63) <= value < 1 << 63 else value

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 from quiesce.errors import InvalidRequest
 
-Parts = TypeVar("Parts", bound=tuple[Any, ...])
 
-
-class StructuredId(str, Generic[Parts]):
+class StructuredId[Parts: tuple[Any, ...]](str):
     """A string that is ordered by its parts, so that `#6:9` comes before `#6:10`. Subclasses parse it in `__new__`.
 
     It subclasses `str` because that is the only type that `json`, FastAPI, pandas and Polars all render as text.

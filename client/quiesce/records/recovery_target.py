@@ -165,7 +165,7 @@ def _parse_timestamp(text: str) -> datetime | None:
             timestamp = datetime.combine(today, time_of_day)
         else:
             timestamp = datetime.fromisoformat(text)
-    except (ValueError, KeyError, OSError):
+    except ValueError, KeyError, OSError:
         return None
 
     if zone_name:

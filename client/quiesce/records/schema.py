@@ -213,7 +213,7 @@ def load_time_zone(name: str) -> tzinfo:
     """
     try:
         return UTC if name == "UTC" else ZoneInfo(name)
-    except (KeyError, ValueError, OSError):
+    except KeyError, ValueError, OSError:
         raise InvalidRequest(
             detail=f"unknown time zone `{name[:100]}`. Use an IANA name such as Europe/Rome. If the name is "
             "correct, install the Python package tzdata"

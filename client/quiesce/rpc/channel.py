@@ -91,6 +91,5 @@ async def wait_for_pending_results() -> None:
     """
     async with grpc.aio.insecure_channel("127.0.0.1:1") as idle_channel:
         with contextlib.suppress(TimeoutError):
-            # Before Python 3.12, `asyncio.wait_for` loses a cancellation that coincides with the result (gh-86296).
             async with asyncio.timeout(CANCEL_GRACE_S):
                 await idle_channel.wait_for_state_change(grpc.ChannelConnectivity.READY)

@@ -6,7 +6,7 @@ import math
 import re
 from collections.abc import Callable, Iterable, Iterator
 from datetime import UTC, datetime, timedelta
-from typing import Any, ClassVar, Generic, Self, TypeVar
+from typing import Any, ClassVar, Self
 
 from google.protobuf.message import Message
 
@@ -14,14 +14,13 @@ from quiesce.records import RID, arguments
 from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.rpc.fields import FieldKind, ModelField, get_enum_word, list_enum_words, list_model_fields
 
-MessageT = TypeVar("MessageT", bound=Message)
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 # The protocol allows larger values than `datetime`. Clamp them, so that one bad value cannot make a list unreadable.
 _MAX_MS = (datetime(9999, 1, 1, tzinfo=UTC) - _EPOCH) // timedelta(milliseconds=1)
 _MODEL_BY_MESSAGE: dict[type[Message], type[Model[Any]]] = {}
 
 
-class Model(dict[str, Any], Generic[MessageT]):
+class Model[MessageT: Message](dict[str, Any]):
     """The base class of jobs, snapshots, policies and the other results in `quiesce.models`.
 
     A model is a dict whose keys are also attributes: `job.state` is `job["state"]`. It is a copy of the server's
@@ -72,7 +71,7 @@ def to_datetime(time_ms: int) -> datetime | None:
     return _EPOCH + timedelta(milliseconds=min(max(time_ms, 0), _MAX_MS)) if time_ms else None
 
 
-def to_model(message: MessageT) -> Model[MessageT]:
+def to_model[MessageT: Message](message: MessageT) -> Model[MessageT]:
     """Convert a protobuf message to the corresponding class in `quiesce.models`."""
     return _MODEL_BY_MESSAGE[type(message)].from_proto(message)
 
@@ -111,12 +110,12 @@ def _convert_value(field: ModelField, value: Any) -> object:
     return _CONVERTERS[field.kind](value)
 
 
-def to_protos(models: Iterable[Model[MessageT]]) -> list[MessageT]:
+def to_protos[MessageT: Message](models: Iterable[Model[MessageT]]) -> list[MessageT]:
     """Return the protobuf messages of models."""
     return [model.proto for model in models]
 
 
-def stream_protos(models: Iterable[Model[MessageT]]) -> Iterator[MessageT]:
+def stream_protos[MessageT: Message](models: Iterable[Model[MessageT]]) -> Iterator[MessageT]:
     """Yield the protobuf message of each model as it arrives."""
     return (model.proto for model in models)
 

@@ -10,7 +10,7 @@ import os
 from collections.abc import Callable
 from contextvars import ContextVar
 from pathlib import Path
-from typing import TypeAlias, TypedDict
+from typing import TypedDict
 
 from quiesce.addresses import is_loopback
 from quiesce.contexts import ClusterContext, find_context_by_address
@@ -30,7 +30,7 @@ FORWARDED_FOR = "x-forwarded-for"
 FORWARDED_HOST: ContextVar[str] = ContextVar("forwarded host", default="")
 Metadata = tuple[tuple[str, str], ...]
 # A token, or a function that returns the current token. The function runs for every call, and must not block.
-TokenSource: TypeAlias = str | Callable[[], str]
+type TokenSource = str | Callable[[], str]
 
 
 class Credentials(TypedDict):

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from google.protobuf import descriptor_pool
 from google.protobuf.descriptor_pb2 import MethodOptions
@@ -19,9 +19,6 @@ from quiesce.records.arguments import build_message
 if TYPE_CHECKING:
     import grpc.aio
 
-Fields = ParamSpec("Fields")
-RequestT = TypeVar("RequestT", bound=Message)
-ResponseT = TypeVar("ResponseT", bound=Message)
 # The metadata key for the milliseconds that the caller of a stream waits for each message. The server then sends empty
 # messages as keepalives, so that a slow step does not look like a dead server.
 SILENCE_KEY = "quiesce-silence-ms"
@@ -39,7 +36,7 @@ class Idempotency(Enum):
 
 
 @dataclass(slots=True)
-class RpcCall(Generic[ResponseT]):
+class RpcCall[ResponseT: Message]:
     """A call that has not been sent yet, such as `rpc.Policies.Get(name="nightly")`."""
 
     method: RpcMethod[..., Any, ResponseT]
@@ -51,7 +48,7 @@ class RpcCall(Generic[ResponseT]):
     metadata: tuple[tuple[str, str], ...] = ()
 
 
-class RpcMethod(Generic[Fields, RequestT, ResponseT]):
+class RpcMethod[**Fields, RequestT: Message, ResponseT: Message]:
     """A gRPC method, such as `quiesce.v1.Jobs.Get`. Streaming and idempotency are read from its descriptor."""
 
     def __init__(self, name: str, request_class: Callable[Fields, RequestT], response_class: type[ResponseT]) -> None:

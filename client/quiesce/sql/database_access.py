@@ -12,7 +12,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from itertools import chain
-from typing import Any, NamedTuple, Protocol, TypeAlias
+from typing import Any, NamedTuple, Protocol
 
 from quiesce.errors import InvalidDocument, QuiesceError, ReadTooLarge
 from quiesce.indexing import InvalidKeyValue, KeyField, KeyInterval, decode_key
@@ -27,7 +27,7 @@ from quiesce.v1.records_pb2 import Operation, Record
 # Placeholder key for an index entry whose sort position is unknown, because the open transaction changed its record.
 UNORDERED_KEY = b""
 # Scans yield the node's protobuf messages unconverted, because converting one costs more than filtering it.
-ScannedRecord: TypeAlias = Record | RawRecord
+type ScannedRecord = Record | RawRecord
 # Reads records by id, and omits the records that do not exist.
 Fetch = Callable[[Sequence[RID]], Iterable[RawRecord]]
 # Maximum number of ids in one request. A query with a LIMIT may need only the first records.

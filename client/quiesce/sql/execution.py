@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Generator, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TypeAlias
 
 from quiesce.errors import InvalidRequest, QuiesceError, note_interrupt
 from quiesce.sql.database_access import DatabaseAccess
@@ -35,7 +34,7 @@ from quiesce.sql.writes.changes import StatementProgress, WriteExecutor
 from quiesce.unicode import to_lower_case
 from quiesce.v1.databases_pb2 import Database
 
-WriteStatement: TypeAlias = RecordStatement | SchemaStatement
+WriteStatement = RecordStatement | SchemaStatement
 # Number of attempts if nodes fail before the statement has delivered a row or changed a record.
 MAX_ATTEMPTS = 3
 

@@ -5,14 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import UTC, tzinfo
-from typing import Any, TypeVar
+from typing import Any
 
 from quiesce.errors import StatementTooLarge
 from quiesce.records import RID, Document, RawRecord, RecordKind
 from quiesce.records.types import is_string
 from quiesce.sql.times import localize_times
 
-Value = TypeVar("Value")
 # Maximum size of all values that the expressions compute for one row. A short statement can double a value many times.
 COMPUTED_BYTES = 64 << 20
 # The size of one item reference in a collection.
@@ -161,7 +160,9 @@ class ComputedRow(SqlRow):
         return value if is_string(value) else None
 
 
-def split_into_batches(rows: Iterable[Value], first_rows: int = 0, max_rows: int = CHUNK_ROWS) -> Iterator[list[Value]]:
+def split_into_batches[Value](
+    rows: Iterable[Value], first_rows: int = 0, max_rows: int = CHUNK_ROWS
+) -> Iterator[list[Value]]:
     """Group items into batches. A batch is full when it reaches `max_rows` items or CHUNK_BYTES.
 
     If `first_rows` is set, batches start at that size and then double, which limits read-ahead for queries with LIMIT.
@@ -195,7 +196,7 @@ class SizeMeter:
     def __init__(self) -> None:
         self.computed_bytes = 0
 
-    def count_value(self, value: Value, depth: int = 0) -> Value:
+    def count_value[Value](self, value: Value, depth: int = 0) -> Value:
         """Add a value's size to the current row's total, and return the value. Shared parts are counted each time.
 
         Raises:

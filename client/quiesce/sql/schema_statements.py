@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from quiesce.errors import InvalidSchemaChange, StatementNotSupported, UnfitValue
 from quiesce.records.schema import Schema
@@ -23,7 +22,7 @@ from quiesce.v1.databases_pb2 import (
 )
 
 # Attribute names and values, as in MANDATORY TRUE. A value is a word, a number, a string or null.
-Attributes: TypeAlias = tuple[tuple[str, str | None], ...]
+type Attributes = tuple[tuple[str, str | None], ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,7 +141,7 @@ class DropIndex:
     if_exists: bool = False
 
 
-SchemaStatement: TypeAlias = (
+SchemaStatement = (
     CreateClass
     | AlterClass
     | DropClass

@@ -11,7 +11,7 @@ import contextlib
 import re
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 from quiesce.errors import (
     DuplicateKey,
@@ -86,8 +86,7 @@ from quiesce.v1.databases_pb2 import Database
 from quiesce.v1.records_pb2 import Operation
 
 # A statement, or a function that reads the database and returns the statement to run.
-ScriptStep: TypeAlias = Statement | Callable[[DatabaseAccess], Statement]
-Result = TypeVar("Result")
+type ScriptStep = Statement | Callable[[DatabaseAccess], Statement]
 _CAMEL_CASE_BOUNDARY = re.compile(r"(?<!^)(?=[A-Z])")
 
 
@@ -338,7 +337,9 @@ class ScriptSession:
 
         return self._run_in_transaction(stage)
 
-    def _run_in_transaction(self, action: Callable[[_OpenTransaction], Result], *, replay: bool = False) -> Result:
+    def _run_in_transaction[Result](
+        self, action: Callable[[_OpenTransaction], Result], *, replay: bool = False
+    ) -> Result:
         """Call `action` with the open transaction. If `replay` is set, first rerun its statements on a new view.
 
         If the view is lost, a non-interactive session replays the transaction and tries again. TransactionAborted is

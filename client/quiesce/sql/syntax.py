@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, fields, replace
 from enum import StrEnum
-from typing import Any, TypeAlias, TypeVar, cast
+from typing import Any, cast
 
 from quiesce.records import RID
 
@@ -208,8 +208,8 @@ class Subquery:
     select: Select
 
 
-Condition: TypeAlias = Comparison | Between | IsNull | IsDefined | ContainsWhere | Not | And | Or
-Expression: TypeAlias = (
+type Condition = Comparison | Between | IsNull | IsDefined | ContainsWhere | Not | And | Or
+type Expression = (
     Literal
     | ListLiteral
     | MapLiteral
@@ -289,7 +289,7 @@ class MetadataTarget:
     name: str
 
 
-Target: TypeAlias = (
+type Target = (
     ClassTarget
     | ClusterTarget
     | RecordTarget
@@ -405,7 +405,7 @@ class ReplaceContent:
     content: Expression
 
 
-UpdateAction: TypeAlias = SetFields | Increment | RemoveFields | MergeContent | ReplaceContent
+type UpdateAction = SetFields | Increment | RemoveFields | MergeContent | ReplaceContent
 
 
 @dataclass(frozen=True, slots=True)
@@ -474,7 +474,7 @@ class Truncate:
     unsafe: bool = False
 
 
-RecordStatement: TypeAlias = Insert | Update | Delete | DeleteEdgesBetween | CreateVertex | CreateEdge | Truncate
+RecordStatement = Insert | Update | Delete | DeleteEdgesBetween | CreateVertex | CreateEdge | Truncate
 
 
 def get_returning(statement: object) -> Returning | None:
@@ -524,7 +524,7 @@ class Return:
     source: Select | Expression | None = None
 
 
-ControlStatement: TypeAlias = Begin | Commit | Rollback | Let | Return
+ControlStatement = Begin | Commit | Rollback | Let | Return
 
 
 # The built-in variables: the TRAVERSE depth, the current row, and a subquery's outer query.
@@ -532,8 +532,6 @@ DEPTH = "$depth"
 CURRENT = "$current"
 PARENT = "$parent"
 BUILTIN_VARIABLES = frozenset((DEPTH, CURRENT, PARENT))
-
-Node = TypeVar("Node")
 
 
 def _iter_children(node: Any) -> Iterator[Any]:

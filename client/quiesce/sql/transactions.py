@@ -12,7 +12,7 @@ from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from dataclasses import replace
-from typing import Any, TypeAlias
+from typing import Any
 
 from quiesce import indexing
 from quiesce.errors import BatchTooLarge, InvalidTransaction, NotApplied, QuiesceError, StatementNotSupported
@@ -48,7 +48,7 @@ class _StagedIndex:
 
 
 # The previous state of each record that was staged since the log was opened. None if it was not staged before.
-_UndoLog: TypeAlias = dict[RID, StagedRecord | None]
+type _UndoLog = dict[RID, StagedRecord | None]
 
 
 class _StagedChanges:

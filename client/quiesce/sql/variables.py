@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields, is_dataclass, replace
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from quiesce.errors import InvalidRequest, UnfitValue
 from quiesce.records import RID, Document
@@ -43,7 +43,6 @@ from quiesce.sql.syntax import (
     replace_subexpressions,
 )
 
-SyntaxNode = TypeVar("SyntaxNode")
 # Within these nodes, a one-row subquery can act as a scalar. So can a variable that holds a subquery's rows.
 _OPERATOR_NODES = (Comparison, Between, Arithmetic, Negative, Assignment, QueryVariable)
 
@@ -114,7 +113,9 @@ def _map_children(node: Any, convert_child: Callable[[Any], Any]) -> Any:
     return replace(node, **children)
 
 
-def bind_variables(node: SyntaxNode, variables: Mapping[str, Variable], parent: object = None) -> SyntaxNode:
+def bind_variables[SyntaxNode](
+    node: SyntaxNode, variables: Mapping[str, Variable], parent: object = None
+) -> SyntaxNode:
     """Return a copy of a syntax tree, with each reference to one of the `variables` replaced by its value.
 
     This runs before planning, so that the planner sees constants and can use indexes. After `LET $n = 'Ada'`,
@@ -186,7 +187,7 @@ def replace_column(column: Projection, expression: Expression) -> Projection:
     return replaced if get_column_name(replaced) == name else Projection(expression, name)
 
 
-def bind_current_row(
+def bind_current_row[SyntaxNode](
     node: SyntaxNode,
     row: SqlRow,
     subquery_names: Container[str] = (),

@@ -85,7 +85,7 @@ class LeaderForwarder:
         if method is None:
             return handler
 
-        def answer_stream(request: Any, context: Context) -> AsyncGenerator[Any, None]:
+        def answer_stream(request: Any, context: Context) -> AsyncGenerator[Any]:
             return _IncomingCall(self, method.with_request(request), handler, context).answer()
 
         async def answer_unary(request: Any, context: Context) -> Any:
@@ -131,7 +131,7 @@ class _IncomingCall:
         # Receives the error if the caller's upload breaks off.
         self._upload_failure: asyncio.Future[None] = self._loop.create_future()
 
-    async def answer(self) -> AsyncGenerator[Any, None]:
+    async def answer(self) -> AsyncGenerator[Any]:
         """Yield the responses to the call, from the local handler or from the leader.
 
         If the leader is missing, unreachable or replaced, retry until the deadline as long as that is safe. If the
@@ -176,7 +176,7 @@ class _IncomingCall:
             # This cannot use `retry`, because it yields the responses of a stream.
             await asyncio.sleep(POLL_S)
 
-    async def _attempt(self) -> AsyncGenerator[Any, None]:
+    async def _attempt(self) -> AsyncGenerator[Any]:
         """Run the call locally, and forward it if the handler requires the leader and another coordinator leads."""
         has_answered = False
         try:
@@ -193,7 +193,7 @@ class _IncomingCall:
             async for response in responses:
                 yield response
 
-    async def _run_locally(self) -> AsyncGenerator[Any, None]:
+    async def _run_locally(self) -> AsyncGenerator[Any]:
         method = self._call.method
         # A handler may change its request, and the leader must get the original.
         request = self._call.request if method.is_upload else copy.deepcopy(self._call.request)
@@ -222,7 +222,7 @@ class _IncomingCall:
             log.debug("answering with the stored state of a job", leader=leader.address, error=error.message())
             return response
 
-    async def _forward(self, leader: CoordinatorLease) -> AsyncGenerator[Any, None]:
+    async def _forward(self, leader: CoordinatorLease) -> AsyncGenerator[Any]:
         """Forward the call and yield the leader's responses. Raises the leader's error, or _ConnectionLost."""
         log.debug("forwarding a call", call=self._call.method.operation, leader=leader.address)
         connections = self._forwarder.connections
@@ -248,7 +248,7 @@ class _IncomingCall:
                 raise
             raise _ConnectionLost(leader, error) from None
 
-    async def _send(self, address: str) -> AsyncGenerator[Any, None]:
+    async def _send(self, address: str) -> AsyncGenerator[Any]:
         connections = self._forwarder.connections
         call = self._build_call()
         if not call.method.is_stream:

@@ -183,7 +183,7 @@ class DrillsService(drills_pb2_grpc.DrillsServicer):
             raise DeadlineExceeded(operation=f"The start of restore drill {job_id}", seconds=f"{timeout_s:g}") from None
 
 
-async def stream_job(jobs: JobManager, job_id: str) -> AsyncGenerator[JobProgress, None]:
+async def stream_job(jobs: JobManager, job_id: str) -> AsyncGenerator[JobProgress]:
     """Yield a job's progress, redacted for the caller. If the job fails, raise its error after the last message."""
     record_started_job(job_id)
     messages = ProgressMessages()

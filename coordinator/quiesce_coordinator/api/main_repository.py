@@ -60,7 +60,7 @@ class MainRepository:
             async with asyncio.timeout(PROBE_TIMEOUT_S):
                 policies = await self._context.policies.load_policies()
                 replication = await self._context.client.admin.get_replication()
-        except (QuiesceError, TimeoutError):
+        except QuiesceError, TimeoutError:
             policies = list(self._monitor.state.policies or ())
             replication = self._monitor.state.replication
         return choose_main_repository(policies, replication)

@@ -22,7 +22,6 @@ from quiesce.v1.orientdb_files_pb2_grpc import OrientDbFilesServicer
 from quiesce_coordinator.api.streams import FileCall
 from quiesce_coordinator.jobs.spool import Spool, SpoolDirectory
 from quiesce_core.base.waiting import run_periodically
-from quiesce_core.daemon.child_protocol import Report
 from quiesce_core.daemon.children import Child, ChildFailed, ChildProgram, run_child
 from quiesce_core.server.access import CALLER, authorize_stream_header
 from quiesce_core.server.calls import Context
@@ -116,7 +115,7 @@ class OrientDbFilesService(OrientDbFilesServicer):
         directory = resources.enter_context(self._spool.allocate_directory())
         # Delete the files in a thread first, because that can be slow. The spool's own cleanup then runs on the event
         # loop, as its admission pools require.
-        resources.push_async_callback(asyncio.to_thread, shutil.rmtree, directory.path, ignore_errors=True)
+        resources.push_async_callback(lambda: asyncio.to_thread(shutil.rmtree, directory.path, ignore_errors=True))
         try:
             yield directory, resources
         except ChildFailed as failure:
@@ -126,7 +125,7 @@ class OrientDbFilesService(OrientDbFilesServicer):
             self._cleanup_tasks.add(task)
             task.add_done_callback(self._cleanup_tasks.discard)
 
-    async def _start_child(
+    async def _start_child[Report](
         self, resources: contextlib.AsyncExitStack, program: ChildProgram[Report], task: ImportTask | ExportTask
     ) -> Child[Report]:
         caller = CALLER.get()

@@ -51,7 +51,7 @@ async def _run_import(task: ImportTask, options: ImportOptions, progress: Import
         # Fail early if the cluster is down from the start.
         async with DaemonClient(task.cluster, timeout=NODE_STATUS_TIMEOUT_S) as probe:
             await probe.raw.list_databases()
-    except (Unavailable, DeadlineExceeded):
+    except Unavailable, DeadlineExceeded:
         if options.needs_cluster:
             raise
         report = await import_database(None, task.file, database, options, progress=progress)

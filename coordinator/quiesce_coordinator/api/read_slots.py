@@ -15,7 +15,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Hashable
 from contextvars import ContextVar
 from enum import Enum, auto
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 from quiesce.errors import ServerOverloaded, SnapshotReadTimeout
 from quiesce.limits import SNAPSHOT_READS
@@ -24,7 +24,6 @@ from quiesce_core.repository.storage.gateway import ReadAbandoned, guard_reads
 from quiesce_core.server.calls import detach_from_call, get_caller_timeout_s
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController, Pool
 
-Result = TypeVar("Result")
 # How long a paused read waits for a retry. It keeps its slot meanwhile.
 _PAUSE_S = 5.0
 # Wakes the threads of paused reads. One condition is enough, because few reads are paused at a time.
@@ -79,7 +78,7 @@ class _SnapshotRead:
 _CURRENT_READ = ContextVar[_SnapshotRead]("current_read")
 
 
-class SharedLoads(Generic[Result]):
+class SharedLoads[Result]:
     """Lets the reads in `ReadSlots` share a slow step. The step continues as long as any of them is wanted.
 
     `load_in_task` would run the step as part of the first read. Pausing that read would then stall the other reads,
@@ -113,7 +112,7 @@ class ReadSlots:
         self._pools = defaultdict[str, Pool](lambda: admission.create_pool("snapshot_reads", SNAPSHOT_READS))
         self._paused: dict[Hashable, _SnapshotRead] = {}
 
-    async def run(
+    async def run[Result](
         self,
         repository: RepositoryHandle,
         work: Callable[[], Awaitable[Result]],

@@ -84,7 +84,7 @@ class RecoveriesService(recoveries_pb2_grpc.RecoveriesServicer):
                 async with asyncio.timeout(UPLOAD_S):
                     await upload.taken_by_job.wait()
 
-    async def _stream_dry_run(self, first_state: Job) -> AsyncGenerator[JobProgress, None]:
+    async def _stream_dry_run(self, first_state: Job) -> AsyncGenerator[JobProgress]:
         """Perform a dry run in a child process, and yield its progress and the changes that it would make.
 
         A dry run is not stored as a job, so this method builds the job states itself. The child process blocks while

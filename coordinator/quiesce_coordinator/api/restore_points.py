@@ -19,7 +19,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.errors import (
@@ -76,10 +76,9 @@ from quiesce_core.server.system_cache import RECENT_READ_S, share_validation
 from quiesce_core.snapshot.manifest import Manifest
 
 RESTORE_POINTS_SERVICE = restore_points_pb2.DESCRIPTOR.services_by_name["RestorePoints"].full_name
-Result = TypeVar("Result")
 
 
-class _SharedRead(Generic[Result]):
+class _SharedRead[Result]:
     """Lets concurrent callers share a read. Each gets the result of a read that began after its call.
 
     A caller never joins a running read, as it would with `SharedLoads`, because that read may miss the caller's write.

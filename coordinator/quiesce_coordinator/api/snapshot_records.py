@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import chain, islice
 from operator import attrgetter
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 import msgspec
 from google.protobuf.message import Message
@@ -76,9 +76,6 @@ _MIN_ROW_BYTES = 8 << 10
 # Limits the pages that one Get call reads, because its records are already in memory when their size becomes known.
 GET_PAGES_BYTES = 2 * READ_RESPONSE_BYTES
 _get_page = attrgetter("cluster", "page")
-
-Result = TypeVar("Result")
-Item = TypeVar("Item", bound=Message)
 
 
 class _DatabaseRequest(Protocol):
@@ -287,7 +284,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
             history.more = True
         yield history
 
-    async def _read(
+    async def _read[Result](
         self, request: _DatabaseRequest, read: Callable[[_OpenDatabase], Result], until: ChangePosition | None = None
     ) -> Result:
         """Open the requested database of a snapshot, call `read` on it in a thread, and return the result.
@@ -383,7 +380,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         if opened is not None and opened.idle_timer is not None:
             opened.idle_timer.cancel()
 
-    async def _run_for_caller(
+    async def _run_for_caller[Result](
         self,
         repository: RepositoryHandle,
         work: Callable[[], Awaitable[Result]],
@@ -476,12 +473,12 @@ def _take_rows(request: object, rows: Iterable[SegmentRow]) -> Iterator[SegmentR
     return _take_within_budget(request, rows, lambda row: max(row.raw_length, _MIN_ROW_BYTES))
 
 
-def _fill_response(request: object, items: Iterable[Item]) -> Iterator[Item]:
+def _fill_response[Item: Message](request: object, items: Iterable[Item]) -> Iterator[Item]:
     """Yield the items that fit into one response."""
     return _take_within_budget(request, items, lambda item: item.ByteSize() + _ITEM_BYTES)
 
 
-def _take_within_budget(
+def _take_within_budget[Result](
     request: object, items: Iterable[Result], get_bytes: Callable[[Result], int]
 ) -> Iterator[Result]:
     """Yield items until the response size limit is reached. The first item is always included, however large it is."""

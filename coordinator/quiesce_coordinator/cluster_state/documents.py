@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 import structlog
@@ -35,13 +35,12 @@ from quiesce_core.server.system_cache import scan_system_class
 
 log = structlog.get_logger()
 
-Value = TypeVar("Value")
 _CONFLICT_RETRIES = 5
 _LOST_WRITE = "A write received no response and may have been applied"
 
 
 @dataclass(slots=True)
-class StoredDocument(Generic[Value]):
+class StoredDocument[Value]:
     """A document: its record id, the last version read, and the decoded value."""
 
     rid: RID
@@ -52,7 +51,7 @@ class StoredDocument(Generic[Value]):
 
 
 @dataclass(frozen=True, slots=True)
-class DocumentClass(Generic[Value]):
+class DocumentClass[Value]:
     """Describes how values of one type are stored as documents.
 
     Args:
@@ -69,7 +68,7 @@ class DocumentClass(Generic[Value]):
     decode: Callable[[Mapping[str, Any]], Value]
 
 
-def define_json_class(
+def define_json_class[Value](
     name: str, type_: type[Value], get_key: Callable[[Value], str], *, key: str = "id"
 ) -> DocumentClass[Value]:
     """Return a class whose documents contain the key, and the whole value as JSON in the field `name.lower()`.
@@ -86,7 +85,7 @@ def define_json_class(
     )
 
 
-class JointUpdate(NamedTuple, Generic[Value]):
+class JointUpdate[Value](NamedTuple):
     """An update to an uncached document, committed in the same transaction as the main write."""
 
     store: DocumentStore[Value]
@@ -94,7 +93,7 @@ class JointUpdate(NamedTuple, Generic[Value]):
     value: Value
 
 
-class DocumentStore(Generic[Value]):
+class DocumentStore[Value]:
     """Reads and writes the documents of one class. Each read is a scan on one node."""
 
     def __init__(self, client: AsyncClient, document_class: DocumentClass[Value]) -> None:
@@ -271,7 +270,7 @@ class DocumentStore(Generic[Value]):
         return {"@class": self._class.name, **self._class.encode(value)}
 
 
-class CachedDocumentStore(DocumentStore[Value]):
+class CachedDocumentStore[Value](DocumentStore[Value]):
     """A store that reads from the client's `SystemCache`, which explains how recent a read is."""
 
     _needs_majority = False
@@ -302,7 +301,7 @@ class CachedDocumentStore(DocumentStore[Value]):
         return written
 
 
-class ConfirmedDocumentStore(CachedDocumentStore[Value]):
+class ConfirmedDocumentStore[Value](CachedDocumentStore[Value]):
     """A store that never returns what only one replica has reported. Reads can raise NoMajorityAgrees.
 
     Use it where a wrong read would do lasting harm. For example, if a damaged replica omitted a policy, the coordinator
@@ -312,7 +311,7 @@ class ConfirmedDocumentStore(CachedDocumentStore[Value]):
     _needs_majority = True
 
 
-async def retry_on_conflict(read_and_write: Callable[[], Awaitable[Value]]) -> Value:
+async def retry_on_conflict[Value](read_and_write: Callable[[], Awaitable[Value]]) -> Value:
     """Run a read-modify-write operation, retrying it on write conflicts. Raise the conflict if all retries fail."""
     for _ in range(_CONFLICT_RETRIES):
         with contextlib.suppress(DuplicateKey, StaleVersion, UnknownRecord):

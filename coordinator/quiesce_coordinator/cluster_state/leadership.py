@@ -13,7 +13,7 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import structlog
@@ -28,7 +28,6 @@ from quiesce_core.base.waiting import run_periodically
 
 log = structlog.get_logger("leadership")
 
-Value = TypeVar("Value")
 TTL_MS = 10_000
 LEASE_NAME = "jobs"
 
@@ -166,7 +165,7 @@ class Leadership:
         finally:
             self._set_expiry(expires_ms=0)
 
-    async def create_fenced_document(self, store: DocumentStore[Value], value: Value) -> StoredDocument[Value]:
+    async def create_fenced_document[Value](self, store: DocumentStore[Value], value: Value) -> StoredDocument[Value]:
         """Write a new document and renew the lease in one transaction. The write fails if another coordinator leads.
 
         Raises:
@@ -175,7 +174,7 @@ class Leadership:
         """
         return await self._write_fenced(lambda renewal: store.create(value, joint_update=renewal))
 
-    async def update_fenced_document(
+    async def update_fenced_document[Value](
         self, store: DocumentStore[Value], document: StoredDocument[Value], value: Value
     ) -> StoredDocument[Value]:
         """Change a document and renew the lease in one transaction. The write fails if another coordinator leads.
@@ -186,7 +185,7 @@ class Leadership:
         """
         return await self._write_fenced(lambda renewal: store.update_jointly(document, value, renewal))
 
-    async def _write_fenced(
+    async def _write_fenced[Value](
         self, write: Callable[[JointUpdate[CoordinatorLease]], Awaitable[StoredDocument[Value]]]
     ) -> StoredDocument[Value]:
         """Write a document only if this coordinator still holds the leader lease. Raises CoordinatorNotLeader.
@@ -210,7 +209,7 @@ class Leadership:
             renewed_lease = replace(lease_entry.value, beats=lease_entry.value.beats + 1)
             try:
                 written = await write(JointUpdate(self._store, lease_entry, renewed_lease))
-            except (StaleVersion, UnknownRecord):
+            except StaleVersion, UnknownRecord:
                 # Either the lease or the caller's document had a conflict. Read the lease again to find out which.
                 self._entry = None
                 await self._try_acquire()
@@ -222,7 +221,7 @@ class Leadership:
             except DuplicateKey:
                 # Nothing was written, so the cached lease is still current.
                 raise
-            except (QuiesceError, asyncio.CancelledError):
+            except QuiesceError, asyncio.CancelledError:
                 # The renewal may or may not have been applied.
                 self._entry = None
                 raise
@@ -254,7 +253,7 @@ class Leadership:
                 else:
                     await self._renew_lease()
             self.error = None
-        except (StaleVersion, UnknownRecord):
+        except StaleVersion, UnknownRecord:
             # Another coordinator has taken the lease.
             self._set_expiry(expires_ms=0)
         except (QuiesceError, TimeoutError) as error:

@@ -269,7 +269,9 @@ class Condition:
     def to_message(self) -> HealthCondition:
         """Return the protocol message."""
         severity = CONDITION_SEVERITY_WARNING if self.severity is Severity.WARNING else CONDITION_SEVERITY_ERROR
-        return HealthCondition(**asdict(self) | {"severity": severity, "detail": self.detail[:_MAX_DETAIL_CHARACTERS]})
+        fields = asdict(self)
+        fields.update(severity=severity, detail=self.detail[:_MAX_DETAIL_CHARACTERS])
+        return HealthCondition(**fields)
 
     @classmethod
     def from_incident(cls, incident: Incident) -> Condition:

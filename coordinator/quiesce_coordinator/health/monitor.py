@@ -368,6 +368,6 @@ class FreeSpaceReader:
         try:
             async with asyncio.timeout(PROBE_TIMEOUT_S):
                 disk = await threads.run(str(path), lambda: os.statvfs(path))
-        except (OSError, RepositoryBusy):
+        except OSError, RepositoryBusy:
             return None
         return RepositorySpace(free=disk.f_bavail * disk.f_frsize, total=disk.f_blocks * disk.f_frsize)

@@ -42,7 +42,7 @@ class AlarmReceiver:
         try:
             async with asyncio.timeout(NAME_LOOKUP_S + RESPONSE_TIMEOUT_S):
                 await self._threads.run("receiver", lambda: self._send_request(body))
-        except (TimeoutError, RepositoryBusy):
+        except TimeoutError, RepositoryBusy:
             raise TimeoutError(f"no answer within {RESPONSE_TIMEOUT_S:g} s") from None
         except (HTTPException, ValueError) as error:
             raise OSError(type(error).__name__) from None

@@ -10,7 +10,7 @@ import time
 from collections.abc import Awaitable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import median
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 from quiesce.client.admin import AsyncAdmin
 from quiesce.client.discovery import HEAD_START_S
@@ -44,7 +44,6 @@ if TYPE_CHECKING:
     from quiesce_coordinator.upkeep.repository_monitor import RepositoryInventory
     from quiesce_coordinator.upkeep.window import WindowState
 
-Result = TypeVar("Result")
 NodeStatuses = Sequence[tuple[Member, NodeStatus | QuiesceError]]
 # A pseudo node id for the observer's own clock.
 OBSERVER = 0
@@ -408,7 +407,9 @@ def compute_clock_skews(clocks: Mapping[int, ClockOffset]) -> dict[int, ClockOff
     }
 
 
-async def await_result_or_error(call: Awaitable[Result], addresses: str, timeout_s: float) -> Result | QuiesceError:
+async def await_result_or_error[Result](
+    call: Awaitable[Result], addresses: str, timeout_s: float
+) -> Result | QuiesceError:
     """Await a call, and return its QuiesceError instead of raising it. A timeout returns NoAnswer for `addresses`."""
     try:
         async with asyncio.timeout(timeout_s):

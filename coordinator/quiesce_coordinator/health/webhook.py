@@ -213,7 +213,7 @@ class Webhook:
         try:
             async with asyncio.timeout(SYNC_TIMEOUT_S):
                 await self._sync_logs(DocumentStore(client, ALERT_LOGS), ended_keys)
-        except (QuiesceError, TimeoutError):
+        except QuiesceError, TimeoutError:
             # The peers probably cannot write either, so do not count this time toward declaring their logs orphaned.
             self._peer_writes_ms.clear()
             return False

@@ -5,15 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator
-from typing import Generic, TypeVar
-
-Item = TypeVar("Item")
 
 # The queue length per subscriber. A slow subscriber misses older items, but always receives the latest one.
 BACKLOG = 64
 
 
-class ProgressFeed(Generic[Item]):
+class ProgressFeed[Item]:
     """Sends each item to all subscribers. A new subscriber starts with the latest item."""
 
     def __init__(self) -> None:
@@ -50,7 +47,7 @@ class ProgressFeed(Generic[Item]):
             self._subscribers.discard(subscriber)
 
 
-class _FeedSubscriber(Generic[Item]):
+class _FeedSubscriber[Item]:
     def __init__(self, items: list[Item]) -> None:
         self.items: deque[Item] = deque(items, maxlen=BACKLOG)
         self.wake_event = asyncio.Event()

@@ -212,7 +212,7 @@ def _describe_restored_state(request: RestoreNodeRequest) -> dict[str, object]:
 
 async def restore_waiting_nodes(
     nodes: DaemonAdmin, request: RestoreNodeRequest, survey: NewMembers, *, idle_s: float
-) -> AsyncGenerator[RestoreProgress, None]:
+) -> AsyncGenerator[RestoreProgress]:
     """Restore the snapshot into all waiting members in parallel, and yield their progress reports.
 
     The last report from each member has either `done` or `failure` set. A slow reader misses intermediate reports, but
@@ -320,7 +320,7 @@ def _build_restore_error(
 
 async def _restore_node(
     nodes: DaemonAdmin, member: Member, request: RestoreNodeRequest, idle_s: float
-) -> AsyncGenerator[RestoreProgress, None]:
+) -> AsyncGenerator[RestoreProgress]:
     """Restore the snapshot into one member, and yield its progress. The last report has `done` set."""
     progress = RestoreProgress()
     responses = nodes.restore_node(member.address, request, idle_s=idle_s)

@@ -12,7 +12,7 @@ import contextlib
 import copy
 import math
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 import structlog
 
@@ -36,7 +36,6 @@ from quiesce_core.server.shares import OWN_WORK, PRINCIPAL
 
 log = structlog.get_logger("jobs")
 
-Result = TypeVar("Result")
 
 # A job that keeps failing for days must not fill the database with its event log.
 EVENT_LIMIT = 300
@@ -235,7 +234,7 @@ class JobRunner:
         job = self._saved_job
         try:
             await self._store.compare_and_set(self.document, job)
-        except (StaleVersion, UnknownRecord):
+        except StaleVersion, UnknownRecord:
             raise JobTakenOver(job_id=job.id) from None
 
         # If the job changed during the write, `commit` must keep waiting for the next write.
@@ -245,7 +244,7 @@ class JobRunner:
             self._write_now.clear()
             self._written.set()
 
-    async def run_step(
+    async def run_step[Result](
         self,
         step: str,
         work: Coroutine[Any, Any, Result],
@@ -295,7 +294,7 @@ class JobRunner:
 
         try:
             result = task.result()
-        except (QuiesceError, ChildFailed):
+        except QuiesceError, ChildFailed:
             raise
         except Exception as bug:
             # Treat a bug like any other failure, so that the job cleans up. The step may have written a manifest.

@@ -19,7 +19,7 @@ import threading
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 import structlog
@@ -97,7 +97,6 @@ from quiesce_core.snapshot.manifest import (
 
 log = structlog.get_logger()
 
-Result = TypeVar("Result")
 # The shares of the caller's time for optional steps.
 _MEASURE_SHARE = 0.5
 _PROBE_SHARE = 0.5
@@ -212,7 +211,7 @@ class RepositoryHandle:
         """The protection that the repository must have. Its id is empty if the cluster has never used it."""
         return self._known.get_expected_protection(self.location)
 
-    async def run(
+    async def run[Result](
         self,
         call: Callable[[Repository], Result],
         *,
@@ -232,12 +231,14 @@ class RepositoryHandle:
             lambda: call(self._open(expected, on_progress=on_progress)), source=source, may_stop=may_stop
         )
 
-    async def run_copy(self, source: RepositoryHandle, call: Callable[[Repository, Repository], Result]) -> Result:
+    async def run_copy[Result](
+        self, source: RepositoryHandle, call: Callable[[Repository, Repository], Result]
+    ) -> Result:
         """Like `run`, but `call` receives two repositories: `source` and this one. A cancellation stops it."""
         original = await source.run(lambda repository: repository)
         return await self.run(partial(call, original), source=source, may_stop=True)
 
-    async def run_blocking(
+    async def run_blocking[Result](
         self,
         call: Callable[[], Result],
         *,
@@ -680,7 +681,7 @@ class RepositoryHandle:
         finally:
             try:
                 await self.run_blocking(release_pin)
-            except (RepositoryBusy, RepositoryStalled):
+            except RepositoryBusy, RepositoryStalled:
                 # Bypass the thread limit, so that other slow calls cannot prevent the release.
                 start_in_thread(release_pin)
 

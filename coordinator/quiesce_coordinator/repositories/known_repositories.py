@@ -90,7 +90,7 @@ class KnownRepositories:
         try:
             async with asyncio.timeout(PROBE_TIMEOUT_S):
                 await self.load()
-        except (QuiesceError, TimeoutError):
+        except QuiesceError, TimeoutError:
             self._refresh_after_s = time.monotonic() + _REFRESH_PAUSE_S
 
     def get_expected_protection(self, location: str) -> Protection:

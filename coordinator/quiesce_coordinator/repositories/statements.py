@@ -11,7 +11,6 @@ import contextlib
 import threading
 import time
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from quiesce.durations import POLL_S
 from quiesce.errors import (
@@ -57,7 +56,6 @@ from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import LATEST, Manifest
 
-Result = TypeVar("Result")
 _ARCHIVER_START_S = 105
 # The last write of a statement is not marked, so a statement is considered finished after this long without a write.
 _QUIET_S = 2.0
@@ -264,7 +262,7 @@ class StatementSearch:
                 timeline_id = await self._lineage_checker.check_archive(repository)
                 await self._wait_for_archive(repository, timeline_id)
                 await self._search(repository, timeline_id, lambda history: locate_archived_name(history, snapshot_id))
-        except (QuiesceError, TimeoutError):
+        except QuiesceError, TimeoutError:
             return False
         return True
 
@@ -349,7 +347,7 @@ class StatementSearch:
             raise ChangeLogOff
         return change_log
 
-    async def _search(
+    async def _search[Result](
         self, repository: RepositoryHandle, timeline_id: str, search: Callable[[ClusterHistory], Result]
     ) -> Result:
         """Run `search` in a thread, on the archives of this timeline and of the cluster's former primaries.

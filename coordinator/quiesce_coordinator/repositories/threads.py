@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable
-from typing import TypeVar
 
 from quiesce.durations import RETRY_LATER_MS
 from quiesce.errors import RepositoryBusy
@@ -14,7 +13,6 @@ from quiesce_core.repository.storage.waiting import start_in_thread
 from quiesce_core.server.calls import is_read_only_call
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController
 
-Result = TypeVar("Result")
 # A file system that hangs must not block an unlimited number of threads.
 MAX_THREADS = 32
 
@@ -25,7 +23,7 @@ class BackgroundThreads:
     def __init__(self, limit: int = MAX_THREADS) -> None:
         self.slots = AdmissionController("").create_pool("threads", limit)
 
-    async def run(self, repository: str, call: Callable[[], Result], *, may_stop: bool = False) -> Result:
+    async def run[Result](self, repository: str, call: Callable[[], Result], *, may_stop: bool = False) -> Result:
         """Run `call` in a new thread and return its result.
 
         If the waiting task is cancelled, the thread stops before its next read of a repository, provided that

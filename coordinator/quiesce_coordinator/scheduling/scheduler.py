@@ -121,7 +121,7 @@ class Scheduler:
                     await self._record_requested_snapshots(entry, requested_jobs[entry.value.spec.name])
                     for kind in RunKind:
                         wait_s = min(wait_s, await self._check_policy(entry, kind))
-                except (StaleVersion, UnknownRecord):
+                except StaleVersion, UnknownRecord:
                     # The policy was modified or deleted concurrently.
                     wait_s = min(wait_s, RETRY_PAUSE_S)
         return max(0.0, wait_s)

@@ -12,7 +12,6 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TypeVar
 
 from quiesce.errors import QuiesceError, StandbyNotReady, StandbyObsolete
 from quiesce.records.changes import ChangePosition
@@ -31,7 +30,6 @@ from quiesce_core.repository.archive.archive_format import MAX_QUIET_MS
 from quiesce_core.repository.archive.promotions import PromotionMarkers
 from quiesce_core.repository.storage.waiting import limit_repository_wait
 
-Result = TypeVar("Result")
 # The timeout for a few small requests to one repository.
 REPOSITORY_TIMEOUT_S = 10.0
 # If the operator raises --wait because of a slow link, that timeout grows to this fraction of the wait.
@@ -224,7 +222,7 @@ class Failover:
             raise error
         self.warnings.append(f"This standby is obsolete: {error.fields['detail']}.")
 
-    async def _call_repository(self, name: str, call: Callable[[Repository], Result]) -> Result:
+    async def _call_repository[Result](self, name: str, call: Callable[[Repository], Result]) -> Result:
         timeout_s = max(REPOSITORY_TIMEOUT_S, self.wait_s * _WAIT_SHARE)
         repository = self.context.repositories.get(name)
         async with limit_repository_wait(repository.location, timeout_s):

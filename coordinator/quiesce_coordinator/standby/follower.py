@@ -12,7 +12,6 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable
 from functools import partial
 from itertools import accumulate
-from typing import TypeVar
 
 import msgspec
 
@@ -33,7 +32,6 @@ from quiesce_core.repository.storage.waiting import describe_outage, start_in_th
 from quiesce_core.server.daemon_client import DaemonAdmin, DaemonClient
 from quiesce_core.snapshot.containers import compute_digest
 
-Result = TypeVar("Result")
 # A request is cut after the command that reaches this size, because reads on the standby wait while it is applied.
 _REQUEST_BYTES = MEBIBYTE // 2
 # A node stops applying a request after 8 MiB of stored records. If small link changes of a large vertex filled the
@@ -86,7 +84,7 @@ async def run_follower(task: FollowerTask, parent: Parent[FollowerReport]) -> No
     def report_wait() -> None:
         parent.report(FollowerReport(has_succeeded=False, outage=describe_outage(location)))
 
-    async def read(call: Callable[[], Result]) -> Result:
+    async def read[Result](call: Callable[[], Result]) -> Result:
         return await wait_for_repositories(start_in_thread(call), [location], hang_s=task.stall_s, on_poll=report_wait)
 
     async with DaemonClient(task.cluster, name="archive follower", timeout=DEFAULT_WAIT_S) as client:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import TypeVar
 
 from quiesce.errors import QuiesceError
 from quiesce.records.changes import ChangePosition
@@ -24,7 +23,6 @@ from quiesce_core.base.event_log import warn_on_error
 from quiesce_core.repository.archive.archive_format import MAX_QUIET_MS
 from quiesce_core.repository.archive.standby_reports import MAX_ERROR_CHARACTERS, StandbyReport, StandbyReports
 
-Result = TypeVar("Result")
 _HEARTBEAT_INTERVAL_MS = 30_000
 _RETRY = RunRetry(first_ms=5_000, max_ms=REPORT_INTERVAL_MS)
 _REOPEN_INTERVAL_MS = 600_000
@@ -38,7 +36,7 @@ class _OpenReports:
         # The open report store and the time it was opened, by repository name.
         self._opened: dict[str, tuple[StandbyReports, int]] = {}
 
-    async def run(self, name: str, primary_id: str, call: Callable[[StandbyReports], Result]) -> Result:
+    async def run[Result](self, name: str, primary_id: str, call: Callable[[StandbyReports], Result]) -> Result:
         handle = self._context.repositories.get(name)
         now_ms = self._context.clock()
         reports, opened_ms = self._opened.pop(name, (None, 0))

@@ -252,7 +252,7 @@ class StandbyService(StandbyServicer):
         try:
             async with limit_repository_wait(self._repositories.get(name).location, REPOSITORY_TIMEOUT_S):
                 await self._fencing.announce_promotion(name)
-        except (QuiesceError, WorkPostponed):
+        except QuiesceError, WorkPostponed:
             warnings.append(
                 f"The promotion marker is not in repository `{name}` yet, so the old primary may not learn of the "
                 "promotion. The coordinator keeps trying."

@@ -21,7 +21,7 @@ import time
 import traceback
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from dataclasses import dataclass, field, replace
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 from quiesce.durations import REPORT_INTERVAL_S
 from quiesce.errors import ArchiveDiverged, ArchiverFailed, NoLeader, QuiesceError
@@ -50,7 +50,6 @@ from quiesce_core.repository.archive.coverage import summarize_full_groups
 from quiesce_core.repository.storage.waiting import describe_outage, start_in_thread, wait_for_repositories
 from quiesce_core.server.daemon_client import DaemonClient
 
-Result = TypeVar("Result")
 # While the cluster is idle, empty files record that time has passed. These are the pauses before the first, the
 # second and all later empty files.
 IDLE_PAUSES_S = (5.0, 55.0, IDLE_FILE_INTERVAL_S)
@@ -139,12 +138,12 @@ class Archiver:
                 orders.cancel()
                 summaries.cancel()
         except ExceptionGroup as errors:
-            # Not `except*`, because Debian 12's Python 3.11.2 wraps what that clause raises in a new group.
+            # Not `except*`, because an unexpected error beside a QuiesceError must propagate in the original group.
             if not all(isinstance(error, QuiesceError) for error in errors.exceptions):
                 raise
             raise errors.exceptions[0] from None
 
-    async def _call_repository(self, call: Callable[[], Result]) -> Result:
+    async def _call_repository[Result](self, call: Callable[[], Result]) -> Result:
         return await wait_for_repositories(start_in_thread(call), [self._location], hang_s=self._task.stall_s)
 
     def _open_archive(self) -> Archive:
@@ -157,7 +156,7 @@ class Archiver:
 
     # --- where to resume
 
-    def _watch(self, after: ChangePosition | None) -> AsyncGenerator[WatchResponse, None]:
+    def _watch(self, after: ChangePosition | None) -> AsyncGenerator[WatchResponse]:
         return self._client.admin.watch_all(None if after is None else WatchToken(self._task.cluster_id, after))
 
     def _watch_for_archive(self, archive: Archive, after: ChangePosition) -> AsyncIterator[WatchResponse]:

@@ -528,7 +528,7 @@ class Pruner:
             try:
                 if not decision.keep and await remove(decision.snapshot_id):
                     result.removed.append(decision.snapshot_id)
-            except (RepositoryUnusable, RepositoryFull, CoordinatorNotLeader):
+            except RepositoryUnusable, RepositoryFull, CoordinatorNotLeader:
                 # All remaining snapshots would fail in the same way.
                 raise
             except (StillRetained, QuiesceError) as error:

@@ -21,7 +21,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from operator import attrgetter
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 import structlog
@@ -112,7 +112,6 @@ class RepositoryInventory(msgspec.Struct, frozen=True):
     record_losses: list[RecordLoss] = []
 
 
-Document = TypeVar("Document", RepositoryInventory, WindowState)
 _get_location = attrgetter("location")
 
 
@@ -663,7 +662,9 @@ def _read_oldest_lock_end_ms(window: RecoveryWindow) -> int:
     return read_snapshot_lock_end_ms(locking, window.manifests[0])
 
 
-async def _load_document(store: CachedDocumentStore[Document], location: str) -> StoredDocument[Document] | None:
+async def _load_document[Document: (RepositoryInventory, WindowState)](
+    store: CachedDocumentStore[Document], location: str
+) -> StoredDocument[Document] | None:
     return next((entry for entry in await store.load_all() if entry.value.location == location), None)
 
 

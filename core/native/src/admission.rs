@@ -11,7 +11,7 @@ use std::cmp::Ordering;
 use std::collections::HashSet;
 
 use raft::eraftpb::{EntryType, Message, MessageType, Snapshot};
-use raft::{Raft, StateRole, INVALID_ID};
+use raft::{INVALID_ID, Raft, StateRole};
 
 use crate::view::LogView;
 

@@ -4,14 +4,14 @@
 //! Every replica does this for every write. The output must stay identical to the output of a
 //! deterministic Protocol Buffers encoder, because replicas compare the sizes of their change logs.
 
-use prost::encoding::{encode_key, encode_varint, encoded_len_varint, WireType};
+use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::pybacked::PyBackedStr;
 use pyo3::types::{PyBytes, PyDict};
 
 use crate::record::HEADER_BYTES;
-use crate::rows::{decode_big_endian, KEY_BYTES};
+use crate::rows::{KEY_BYTES, decode_big_endian};
 
 // Fields of Change.
 const POSITION: u32 = 1;

@@ -8,7 +8,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict};
 use twox_hash::XxHash3_128;
 
-use crate::rows::{decode_big_endian, KEY_BYTES};
+use crate::rows::{KEY_BYTES, decode_big_endian};
 
 /// The length of a record key's prefix (database id and record cluster id). The position follows.
 const CLUSTER_BYTES: usize = 6;
@@ -76,10 +76,10 @@ pub fn checksum_changes<'py>(
         let change = changes.entry(decode_big_endian(cluster)).or_default();
         *change = change.wrapping_add(hash(&value)?);
         // Batches of new records need no lookup.
-        if !previous.is_empty() {
-            if let Some(replaced) = previous.get_item(&key)? {
-                *change = change.wrapping_sub(hash(&replaced)?);
-            }
+        if !previous.is_empty()
+            && let Some(replaced) = previous.get_item(&key)?
+        {
+            *change = change.wrapping_sub(hash(&replaced)?);
         }
     }
     let prefix = |cluster: u64| PyBytes::new(py, &cluster.to_be_bytes()[8 - CLUSTER_BYTES..]);

@@ -1,11 +1,11 @@
 //! Builds raft-rs's membership changes, which decide which nodes are voters and which are learners.
 
 use prost::Message;
+use raft::Raft;
 use raft::eraftpb::{
     ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState, Entry,
     EntryType,
 };
-use raft::Raft;
 
 use crate::view::LogView;
 

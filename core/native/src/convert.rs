@@ -3,8 +3,8 @@
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyList};
-use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raft::StateRole;
+use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 
 use crate::admission::is_valid_snapshot;
 

@@ -13,12 +13,12 @@ use raft::eraftpb::{ConfState, Entry, HardState, Message, MessageType};
 use raft::{Config, RawNode, ReadOnlyOption, StateRole};
 
 use crate::admission::{
-    add_acknowledged_terms, admit, is_plausible_term, probe_at_mismatch, Admission,
+    Admission, add_acknowledged_terms, admit, is_plausible_term, probe_at_mismatch,
 };
 use crate::configuration;
 use crate::convert;
 use crate::elections::{self, MissingEntries, VoteDelay};
-use crate::flow_control::{step_without_resending, FlowControl, StallDetector, RAFT_WINDOW};
+use crate::flow_control::{FlowControl, RAFT_WINDOW, StallDetector, step_without_resending};
 use crate::ready::{LightReady, Ready};
 use crate::status::Status;
 use crate::view::{LogView, OlderEntries};
@@ -583,11 +583,12 @@ impl RaftCore {
         let first_index = raft.raft_log.first_index();
         let next_index = response.commit + 1;
         let can_resume = (first_index..=raft.raft_log.last_index() + 1).contains(&next_index);
-        if let Some(progress) = raft.mut_prs().get_mut(response.from) {
-            if can_resume && progress.next_idx < first_index {
-                progress.become_probe();
-                progress.next_idx = next_index;
-            }
+        if let Some(progress) = raft.mut_prs().get_mut(response.from)
+            && can_resume
+            && progress.next_idx < first_index
+        {
+            progress.become_probe();
+            progress.next_idx = next_index;
         }
     }
 

@@ -11,7 +11,7 @@ use pyo3::types::PyBytes;
 
 use crate::checksum::RecordHasher;
 use crate::rows::decode_big_endian;
-use crate::segment::{build_record, malformed, visit_records, Columns, PAGE_POSITIONS};
+use crate::segment::{Columns, PAGE_POSITIONS, build_record, malformed, visit_records};
 
 const SLOTS: usize = PAGE_POSITIONS as usize;
 const VERSION_BYTES: usize = 4;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pyo3::prelude::*;
 use raft::eraftpb::{Entry, Message, MessageType};
-use raft::{GetEntriesContext, Raft, StateRole, INVALID_ID};
+use raft::{GetEntriesContext, INVALID_ID, Raft, StateRole};
 
 use crate::view::LogView;
 
@@ -39,7 +39,7 @@ pub struct VoteDelay {
 }
 
 /// What a delayed vote is waiting for.
-#[pyclass(frozen, get_all, skip_from_py_object, module = "quiesce_core._native")]
+#[pyclass(frozen, get_all, module = "quiesce_core._native")]
 #[derive(Clone)]
 pub struct VoteDelayStatus {
     /// The voters that have not reported where their logs end.
@@ -251,7 +251,7 @@ fn get_log_end(raft: &Raft<LogView>) -> LogEnd {
 }
 
 /// Returns the other voters in ascending order, which keeps simulations reproducible.
-fn list_other_voters(raft: &Raft<LogView>) -> impl Iterator<Item = u64> {
+fn list_other_voters(raft: &Raft<LogView>) -> impl Iterator<Item = u64> + use<> {
     let mut voters: BTreeSet<u64> = raft.prs().conf().voters().ids().iter().collect();
     voters.remove(&raft.id);
     voters.into_iter()

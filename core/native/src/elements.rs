@@ -3,8 +3,8 @@
 //! An empty element takes two bytes on the wire and about a hundred in memory, so the size of a
 //! request is a poor measure of its cost.
 
-use prost::encoding::{decode_key, skip_field, DecodeContext, WireType};
 use prost::DecodeError;
+use prost::encoding::{DecodeContext, WireType, decode_key, skip_field};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use std::collections::HashMap;
@@ -78,7 +78,7 @@ impl MessageShape {
                 }
                 // The protocol has no groups, and skipping one would hide its elements.
                 (WireType::StartGroup, _) => {
-                    return Err(DecodeError::new("groups are not supported"))
+                    return Err(DecodeError::new("groups are not supported"));
                 }
                 _ => skip_field(wire_type, field, &mut data, DecodeContext::default())?,
             }

@@ -15,7 +15,7 @@ use crate::json::{
     skip_value,
 };
 use crate::record::{DOCUMENT, HEADER_BYTES};
-use crate::rows::{Rows, KEY_BYTES};
+use crate::rows::{KEY_BYTES, Rows};
 
 /// Record cluster and position.
 pub const RID_BYTES: usize = 10;
@@ -117,11 +117,7 @@ pub fn index_keys<'py>(
 impl IndexPlan {
     /// Returns the length of the value of each entry.
     pub fn value_bytes(&self) -> usize {
-        if self.unique {
-            RID_BYTES
-        } else {
-            0
-        }
+        if self.unique { RID_BYTES } else { 0 }
     }
 
     /// Calls `build_keys` for a row of the store.

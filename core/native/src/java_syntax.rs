@@ -443,7 +443,7 @@ impl Parser {
                 '=' | '!' => return Err("look-ahead is not supported".into()),
                 '>' => return Err("atomic groups are not supported".into()),
                 '<' if matches!(self.peek(), Some('=' | '!')) => {
-                    return Err("look-behind is not supported".into())
+                    return Err("look-behind is not supported".into());
                 }
                 '<' => {
                     let name = self.read_until('>')?;

@@ -65,7 +65,7 @@ mod _native {
     #[pymodule_export]
     use super::checksum::{checksum_changes, record_hash};
     #[pymodule_export]
-    use super::columns::{split_scan, ColumnBuilder};
+    use super::columns::{ColumnBuilder, split_scan};
     #[pymodule_export]
     use super::convert::{decode_entries, describe_snapshot, snapshot_members};
     #[pymodule_export]
@@ -77,11 +77,11 @@ mod _native {
     #[pymodule_export]
     use super::elements::MessageShape;
     #[pymodule_export]
-    use super::export::{cut_records, maybe_dated, maybe_untyped_links, KnownRecords, RecordTexts};
+    use super::export::{KnownRecords, RecordTexts, cut_records, maybe_dated, maybe_untyped_links};
     #[pymodule_export]
     use super::graph::{
-        complete_edge, find_used_edge_field, keep_edge_fields, read_edge_ends, EdgeFieldConflict,
-        InvalidEnd, LinkTable, UneditableBody,
+        EdgeFieldConflict, InvalidEnd, LinkTable, UneditableBody, complete_edge,
+        find_used_edge_field, keep_edge_fields, read_edge_ends,
     };
     #[pymodule_export]
     use super::index_keys::index_keys;
@@ -90,7 +90,7 @@ mod _native {
     #[pymodule_export]
     use super::memory_limit::MemoryLimit;
     #[pymodule_export]
-    use super::pattern::{build_pattern, Pattern};
+    use super::pattern::{Pattern, build_pattern};
     #[pymodule_export]
     use super::ready::{LightReady, Ready};
     #[pymodule_export]
@@ -109,7 +109,7 @@ mod _native {
     use super::status::Status;
     #[pymodule_export]
     use super::tables::{
-        find_table_damage, read_table_page, NeedsRocksDb, TableFile, UnflushedWrites,
+        NeedsRocksDb, TableFile, UnflushedWrites, find_table_damage, read_table_page,
     };
 
     #[pymodule_init]

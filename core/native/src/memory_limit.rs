@@ -48,7 +48,7 @@ struct ArenaAllocator {
 }
 
 // Most of these are outside the stable ABI, but have not changed since Python 3.5.
-extern "C" {
+unsafe extern "C" {
     fn PyMem_GetAllocator(domain: c_int, allocator: *mut RawAllocator);
     fn PyMem_SetAllocator(domain: c_int, allocator: *const RawAllocator);
     fn PyObject_GetArenaAllocator(allocator: *mut ArenaAllocator);
@@ -178,18 +178,20 @@ fn forget_block(block: Block) -> Option<(usize, Arc<Account>)> {
 }
 
 unsafe extern "C" fn raw_malloc(context: usize, size: usize) -> Block {
-    allocate_counted(size, || (original().0.malloc)(context, size))
+    allocate_counted(size, || unsafe { (original().0.malloc)(context, size) })
 }
 
 unsafe extern "C" fn raw_calloc(context: usize, count: usize, size: usize) -> Block {
-    allocate_counted(count.saturating_mul(size), || {
+    allocate_counted(count.saturating_mul(size), || unsafe {
         (original().0.calloc)(context, count, size)
     })
 }
 
 unsafe extern "C" fn raw_realloc(context: usize, old: Block, size: usize) -> Block {
     let counted = forget_block(old);
-    let block = allocate_counted(size, || (original().0.realloc)(context, old, size));
+    let block = allocate_counted(size, || unsafe {
+        (original().0.realloc)(context, old, size)
+    });
     // A failed realloc leaves the old block allocated.
     if let (true, Some((old_size, account))) = (block.is_null(), counted) {
         count_block(old, old_size, account);
@@ -199,14 +201,14 @@ unsafe extern "C" fn raw_realloc(context: usize, old: Block, size: usize) -> Blo
 
 unsafe extern "C" fn raw_free(context: usize, block: Block) {
     forget_block(block);
-    (original().0.free)(context, block);
+    unsafe { (original().0.free)(context, block) };
 }
 
 unsafe extern "C" fn arena_alloc(context: usize, size: usize) -> Block {
-    allocate_counted(size, || (original().1.alloc)(context, size))
+    allocate_counted(size, || unsafe { (original().1.alloc)(context, size) })
 }
 
 unsafe extern "C" fn arena_free(context: usize, block: Block, size: usize) {
     forget_block(block);
-    (original().1.free)(context, block, size);
+    unsafe { (original().1.free)(context, block, size) };
 }

@@ -14,14 +14,14 @@ use std::collections::HashMap;
 
 use pyo3::prelude::*;
 use pyo3::types::PyString;
-use regex_automata::dfa::{dense, Automaton, StartKind};
+use regex_automata::dfa::{Automaton, StartKind, dense};
 use regex_automata::nfa::thompson::{self, WhichCaptures};
 use regex_automata::util::primitives::StateID;
 use regex_automata::util::start;
 use regex_automata::{Anchored, MatchKind};
 use regex_syntax::hir::{Class, ClassBytes, ClassBytesRange, ClassUnicode, Hir, Repetition};
 
-use crate::java_syntax::{parse, parse_class, Node, Syntax};
+use crate::java_syntax::{Node, Syntax, parse, parse_class};
 
 const MAX_CHARACTERS: usize = 4_096;
 /// The size of a transition in the automaton.

@@ -6,13 +6,13 @@
 use std::cell::Cell;
 
 use memchr::memchr2;
-use prost::encoding::{decode_key, decode_varint, skip_field, DecodeContext, WireType};
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyList};
 
 use crate::json::{skip_object, skip_space};
 use crate::reserved_keys::reserved_key_error;
-use crate::wire::{read_delimited, Record};
+use crate::wire::{Record, read_delimited};
 
 // Fields of WriteRequest, Operation and Create.
 const OPERATIONS: u32 = 2;

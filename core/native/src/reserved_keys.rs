@@ -11,7 +11,7 @@ use memchr::memchr2_iter;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
-use crate::json::{code_unit, skip_byte, skip_space, skip_string, skip_value, MAX_DEPTH};
+use crate::json::{MAX_DEPTH, code_unit, skip_byte, skip_space, skip_string, skip_value};
 
 /// A key that breaks a rule.
 struct InvalidKey {

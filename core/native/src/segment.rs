@@ -11,7 +11,7 @@ use pyo3::types::{PyBytes, PyDict};
 
 use crate::checksum::RecordHasher;
 use crate::record::HEADER_BYTES;
-use crate::rows::{decode_big_endian, Rows};
+use crate::rows::{Rows, decode_big_endian};
 use crate::wire::Record;
 
 pub const PAGE_POSITIONS: u64 = 1024;
@@ -303,10 +303,14 @@ pub fn visit_records<'a>(
     let first_position = page
         .checked_mul(PAGE_POSITIONS)
         .ok_or_else(|| malformed("its page number is too large"))?;
-    let slots = slots.chunks_exact(2).map(decode_big_endian);
-    let headers = versions.chunks_exact(4).zip(kinds.chunks_exact(1));
+    let (slots, _) = slots.as_chunks::<2>();
+    let (versions, _) = versions.as_chunks::<4>();
+    let (kinds, _) = kinds.as_chunks::<1>();
+    let (lengths, _) = lengths.as_chunks::<4>();
+    let slots = slots.iter().map(|slot| decode_big_endian(slot));
+    let headers = versions.iter().zip(kinds);
     let sizes = lengths
-        .chunks_exact(4)
+        .iter()
         .map(|length| decode_big_endian(length) as usize);
 
     let mut min_slot = 0;

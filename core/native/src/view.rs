@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot, SnapshotMetadata};
-use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError, NO_LIMIT};
+use raft::{Error, GetEntriesContext, NO_LIMIT, RaftState, Result, Storage, StorageError};
 
 /// The maximum overhead of one entry in a message, in bytes.
 const ENTRY_OVERHEAD: u64 = 32;

@@ -4,11 +4,11 @@
 //! Encoded messages can be concatenated, so records can follow other fields that were encoded
 //! elsewhere.
 
-use prost::encoding::{
-    decode_key, decode_varint, encode_key, encode_varint, encoded_len_varint, key_len, skip_field,
-    DecodeContext, WireType,
-};
 use prost::DecodeError;
+use prost::encoding::{
+    DecodeContext, WireType, decode_key, decode_varint, encode_key, encode_varint,
+    encoded_len_varint, key_len, skip_field,
+};
 
 // Fields of ScanResponse.
 const INDEX: u32 = 1;

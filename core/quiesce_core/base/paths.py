@@ -247,7 +247,7 @@ def normalize_utc_time(text: str) -> str:
     """
     try:
         return datetime.fromisoformat(text).astimezone(UTC).isoformat().replace("+00:00", "Z")
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise ValueError(f"`{text}` is not a valid time; use the form 2026-12-20T10:00 or 2026-12-20T10:00Z") from None
 
 

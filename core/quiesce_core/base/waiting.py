@@ -24,17 +24,14 @@ import inspect
 import math
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from quiesce.durations import SLOW_POLL_S, WARNING_INTERVAL_S, choose_pause_s
 from quiesce.tasks import cancel_tasks
 from quiesce_core.base import event_log
 
-Result = TypeVar("Result")
-Failure = TypeVar("Failure", bound=Exception)
 
-
-async def retry(
+async def retry[Result, Failure: Exception](
     attempt: Callable[[], Awaitable[Result]],
     errors: type[Failure] | tuple[type[Failure], ...],
     *,
@@ -73,7 +70,9 @@ async def retry(
         pauses += 1
 
 
-async def poll_until(check: Callable[[], Awaitable[Result]], max_pause_s: float, timeout_s: float = math.inf) -> Result:
+async def poll_until[Result](
+    check: Callable[[], Awaitable[Result]], max_pause_s: float, timeout_s: float = math.inf
+) -> Result:
     """Call `check` until its result is true, or until `timeout_s` has passed. Return its last result."""
     clock = asyncio.get_running_loop().time
     deadline_s = clock() + timeout_s
@@ -110,7 +109,7 @@ async def run_periodically(
             await changes.wait(None if wait_s == math.inf else wait_s)
 
 
-async def run_until_first_completes(work: Awaitable[Result], *others: Awaitable[object]) -> Result | None:
+async def run_until_first_completes[Result](work: Awaitable[Result], *others: Awaitable[object]) -> Result | None:
     """Await all arguments until one of them ends, and cancel the rest. If it has failed, raise its error.
 
     Return the result of `work`, or None if one of the others has ended first.

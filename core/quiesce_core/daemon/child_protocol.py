@@ -17,14 +17,11 @@ import time
 import traceback
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, BinaryIO, Generic, TypeVar
+from typing import Any, BinaryIO
 
 import msgspec
 
 from quiesce.durations import POLL_S
-
-Report = TypeVar("Report")
-Value = TypeVar("Value")
 
 
 class ChildLaunch(msgspec.Struct, frozen=True):
@@ -114,7 +111,7 @@ def _decode_path_or_message(value_type: Any, text: str) -> Any:
     return Path(os.fsdecode(data)) if value_type is Path else value_type.FromString(data)
 
 
-class Parent(Generic[Report]):
+class Parent[Report]:
     """A child's connection to its daemon. Sending is thread-safe."""
 
     def __init__(self, orders: BinaryIO, messages: BinaryIO) -> None:
@@ -144,6 +141,6 @@ class Parent(Generic[Report]):
             self._messages.write(encode_value(message) + b"\n")
             self._messages.flush()
 
-    def iter_orders(self, order_type: type[Value]) -> Iterator[Value]:
+    def iter_orders[Value](self, order_type: type[Value]) -> Iterator[Value]:
         """Yield the values that the daemon passes to `Child.send_order`. This blocks, so run it in its own thread."""
         return (decode_value(line, order_type) for line in self._orders)

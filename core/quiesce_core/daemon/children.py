@@ -19,7 +19,7 @@ import signal
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Generic, Self, cast
+from typing import Self, cast
 
 import msgspec
 import structlog
@@ -39,7 +39,6 @@ from quiesce_core.daemon.child_protocol import (
     ChildMessage,
     ChildReport,
     ChildWarning,
-    Report,
     decode_value,
     encode_value,
 )
@@ -71,7 +70,7 @@ _INHERITED_VARIABLES = frozenset(
 
 
 @dataclass(frozen=True)
-class ChildProgram(Generic[Report]):
+class ChildProgram[Report]:
     """Describes one kind of child process.
 
     Args:
@@ -101,7 +100,7 @@ class ChildFailed(Exception):
 
 
 @contextlib.asynccontextmanager
-async def run_child(
+async def run_child[Report](
     program: ChildProgram[Report],
     task: object,
     *,
@@ -157,7 +156,7 @@ def _build_environment(directory: Path | None, user: str) -> dict[str, str]:
     return environment | {"GRPC_ENABLE_FORK_SUPPORT": "0", ON_BEHALF_OF_VARIABLE: user}
 
 
-class Child(Generic[Report]):
+class Child[Report]:
     """A running child process. Iterate over it to receive its reports, from only one task at a time."""
 
     def __init__(self, program: ChildProgram[Report], process: ForkedChild, silence_s: float | None) -> None:

@@ -27,7 +27,7 @@ def find_free_port() -> int:
     """
     try:
         first_ephemeral_port = int(_EPHEMERAL_PORT_RANGE.read_text().split()[0])
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         first_ephemeral_port = _DEFAULT_FIRST_EPHEMERAL_PORT
     range_end = max(first_ephemeral_port - INTERNAL_PORT_OFFSET, _LOWEST_PORT + _CANDIDATE_COUNT)
 

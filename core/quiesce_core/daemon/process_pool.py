@@ -24,7 +24,7 @@ from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import FIRST_EXCEPTION, Future, wait
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from quiesce.durations import POLL_S
 from quiesce.errors import QuiesceError
@@ -32,9 +32,6 @@ from quiesce_core.base import event_log
 from quiesce_core.base.allocator import keep_freed_memory
 from quiesce_core.base.parent_death import set_parent_death_signal
 from quiesce_core.repository.storage.request_pool import RequestPool
-
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
 # A smaller task would spend much of its time on starting, and on waiting for its first input.
 MIN_TASK_BYTES = 8 << 20
@@ -65,7 +62,7 @@ class TaskParent(NamedTuple):
     report: Callable[[Any], None]
 
 
-Task = Callable[[TaskParent], Result]
+type Task[Result] = Callable[[TaskParent], Result]
 
 
 class _Request(NamedTuple):
@@ -180,7 +177,7 @@ class ProcessPool:
         self._requests_being_served: list[int] = []
         self._unread_progress: deque[_Progress] = deque()
 
-    def split_work(self, items: Sequence[Item], get_bytes: Callable[[Item], int]) -> list[Sequence[Item]]:
+    def split_work[Item](self, items: Sequence[Item], get_bytes: Callable[[Item], int]) -> list[Sequence[Item]]:
         """Split items into consecutive ranges, one for each task. Without workers, there is only one range.
 
         Each range is a fixed share of the remaining work, so there are few tasks, and yet the workers finish at about
@@ -201,7 +198,7 @@ class ProcessPool:
                 range_bytes = 0
         return ranges
 
-    def run(
+    def run[Result](
         self, tasks: Iterable[Task[Result]], on_progress: Callable[[list[Any]], None] = lambda _: None
     ) -> list[Result]:
         """Run tasks, and return their results in the same order. After an error, the pool can only be closed.
@@ -339,7 +336,7 @@ class _Worker:
                     self._responses.pop(message.number).set_result(message.outcome)
                 else:
                     self._tasks.put(message)
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             pass
         except BaseException:  # noqa: BLE001 — the process exits
             traceback.print_exc()

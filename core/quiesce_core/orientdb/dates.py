@@ -40,7 +40,7 @@ def parse_date_ms(text: str, zone: tzinfo) -> int | None:
         year, month, day, hour, minute, second, millisecond = (int(part or 0) for part in match.groups())
         timestamp = datetime(year, month, day, hour, minute, second, tzinfo=zone)
         return (timestamp - _EPOCH) // _MILLISECOND + millisecond
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
 
 

@@ -329,7 +329,7 @@ class ExportLayout:
             raw = preserved.get(index.name)
             document: dict[str, Any]
             if raw is not None and _matches_imported_index(index, parse_indexes(b"[" + bytes(raw) + b"]")[0]):
-                document = msgspec.json.decode(raw, type=dict[str, msgspec.Raw])
+                document = {**msgspec.json.decode(raw, type=dict[str, msgspec.Raw])}
             elif index.fields:
                 document = index_to_json(index, self.schema)
             else:

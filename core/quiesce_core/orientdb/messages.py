@@ -35,7 +35,7 @@ from quiesce_core.orientdb.survey import SkippedRecord
 def import_options_to_message(options: ImportOptions) -> ImportSettings:
     """Convert import options to a protobuf message with the same field names."""
     values = {name: getattr(options, name) for name in ImportSettings.DESCRIPTOR.fields_by_name}
-    lists = {name: sorted(value) for name, value in values.items() if isinstance(value, frozenset)}
+    lists: dict[str, Any] = {name: sorted(value) for name, value in values.items() if isinstance(value, frozenset)}
     return ImportSettings(**values | lists)
 
 
@@ -52,7 +52,9 @@ def import_options_from_message(settings: ImportSettings) -> ImportOptions:
             values[field.name] = parsers[field.name](value) if isinstance(value, str) else value
         except ValueError as error:
             raise InvalidRequest(detail=f"{field.name}: {error}") from None
-    lists = {name: frozenset(value) for name, value in values.items() if not isinstance(value, bool | str)}
+    lists: dict[str, Any] = {
+        name: frozenset(value) for name, value in values.items() if not isinstance(value, bool | str)
+    }
     return ImportOptions(**values | lists)
 
 

@@ -10,7 +10,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, fields, replace
 from enum import StrEnum
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from quiesce.errors import InvalidOption
 from quiesce.records.schema import Schema
@@ -99,9 +99,6 @@ def declare_name_list_option(default: frozenset[str] | None, name: str, help: st
     return declare_option(default, name, help, parse=parse_name_list, metavar="NAME", **kwargs)
 
 
-OptionsT = TypeVar("OptionsT")
-
-
 def list_declared_options(options_class: type[Any]) -> Iterator[tuple[str, Any, OptionSpec]]:
     """Yield the name, the default and the declaration of each field that users can set."""
     for option_field in fields(options_class):
@@ -112,7 +109,7 @@ def list_declared_options(options_class: type[Any]) -> Iterator[tuple[str, Any, 
 _OPTION_TOKEN: Final = re.compile(r"""\s*-([A-Za-z]+)(?:\s*=\s*("[^"]*"|'[^']*'|[^\s"']+))?(?=\s|$)""")
 
 
-def parse_options(
+def parse_options[OptionsT](
     text: str, options: OptionsT, *, presets: Mapping[str, Mapping[str, Any]], ineffective: Mapping[str, str]
 ) -> OptionsT:
     """Parse options in the syntax of OrientDB's console, such as `-merge=true -includeClass="A B"`.

@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -18,8 +18,6 @@ from quiesce.records.schema import Schema
 from quiesce.records.types import EDGE_FIELD_PREFIXES, MAX_CLUSTER_ID
 from quiesce.v1.databases_pb2 import ClassDefinition, IndexDefinition, IndexField, PropertyDefinition, RecordCluster
 from quiesce_core.records.lossless_json import JsonNumber, JsonPairs, drop_null_members, format_json, parse_json
-
-T = TypeVar("T")
 
 _RID = re.compile(r"#(-?\d+):(-?\d+)")
 # The values of `exporter-version` that OrientDB has written, up to its version 3.2. A file without one counts as 0.
@@ -281,12 +279,12 @@ def _parse_json_object(text: bytes) -> dict[str, Any]:
     return dict(fields)
 
 
-def _decode_with_coercion(text: bytes, target_type: type[T]) -> T:
+def _decode_with_coercion[T](text: bytes, target_type: type[T]) -> T:
     # Some OrientDB versions write numbers and booleans as strings, and vice versa.
     return _parse_or_raise(lambda data: msgspec.json.decode(data, type=target_type, strict=False), text)
 
 
-def _parse_or_raise(parse: Callable[[bytes], T], text: bytes) -> T:
+def _parse_or_raise[T](parse: Callable[[bytes], T], text: bytes) -> T:
     try:
         return parse(text)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:

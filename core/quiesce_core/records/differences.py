@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from google.protobuf.json_format import MessageToDict
@@ -13,8 +13,6 @@ from quiesce.records.shapes import parse_field_types
 from quiesce.records.types import ENGINE_CLUSTERS
 from quiesce.v1.databases_pb2 import ClassDefinition, Database, IndexDefinition
 from quiesce_core.records.lossless_json import JsonPairs, format_json, parse_json
-
-AnyRecord = TypeVar("AnyRecord")
 
 _MAX_VALUE_CHARS = 80
 _SET_TYPE_CODES = frozenset("ne")
@@ -54,7 +52,7 @@ def _truncate_value(text: str | None) -> str:
     return text if len(text) <= _MAX_VALUE_CHARS else text[: _MAX_VALUE_CHARS - 3] + "..."
 
 
-def pair_records(
+def pair_records[AnyRecord](
     left: Iterator[AnyRecord], right: Iterator[AnyRecord], get_rid: Callable[[AnyRecord], tuple[int, int]]
 ) -> Iterator[tuple[AnyRecord | None, AnyRecord | None]]:
     """Merge-join two record streams that are sorted by id. A record without a match is paired with None."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 
 from quiesce.errors import BatchTooLarge, RecordTooLarge
 from quiesce.limits import MEBIBYTE, RECORD_BYTES
@@ -26,7 +26,7 @@ BATCHES_IN_FLIGHT = 8
 _SLOW_WRITE_S = 2.0
 
 # (record cluster, position, version, kind, body). A plain tuple, because creating a `Record` would dominate the load.
-RecordTuple: TypeAlias = tuple[int, int, int, RecordKind.ValueType, bytes, *tuple[Any, ...]]
+type RecordTuple = tuple[int, int, int, RecordKind.ValueType, bytes, *tuple[Any, ...]]
 _BODY: Final = 4
 
 

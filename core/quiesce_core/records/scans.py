@@ -8,14 +8,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Container
 from contextlib import aclosing
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from quiesce.errors import QuiesceError
 from quiesce.records.point_database import PointDatabase
 from quiesce.records.types import MAX_CLUSTER_ID
 from quiesce.v1.records_pb2 import ScanResponse
-
-Writer = TypeVar("Writer")
 
 # An interrupted scan cannot resume on another node, where it would see a different state, so the export starts over.
 MAX_ATTEMPTS = 3
@@ -51,7 +49,7 @@ class PointExportClient:
             await asyncio.sleep(0)
 
 
-async def write_scan(
+async def write_scan[Writer](
     client: ExportClient,
     database: str,
     begin: Callable[[ScanResponse], Writer],

@@ -11,7 +11,6 @@ import asyncio
 import contextlib
 from collections import Counter
 from collections.abc import AsyncGenerator, Iterable, Iterator
-from typing import TypeVar
 
 from quiesce.client.raw import unpack_records
 from quiesce.errors import InvalidRequest, NotInSnapshot
@@ -28,8 +27,6 @@ from quiesce_core.recovery.planning import LinkTask, PlanRules, RecordTask, Stag
 from quiesce_core.recovery.vertices import MutableVertex, is_record_id, list_link_targets
 from quiesce_core.recovery.worksheet import Worksheet, batch_items
 from quiesce_core.recovery.writer import LiveDatabase
-
-Item = TypeVar("Item")
 
 
 def check_selection(selection: RecoverySelection) -> None:
@@ -225,7 +222,7 @@ def _list_links(vertex: RID, bags: dict[str, Counter[RID]]) -> Iterator[LinkTask
     return (LinkTask(vertex, name, target, times) for name, bag in bags.items() for target, times in bag.items())
 
 
-async def iterate_in_thread(items: Iterator[Item]) -> AsyncGenerator[Item]:
+async def iterate_in_thread[Item](items: Iterator[Item]) -> AsyncGenerator[Item]:
     """Advance a blocking iterator in a thread, so that the event loop stays free for the client and cancellation."""
     while (item := await asyncio.to_thread(next, items, None)) is not None:
         yield item

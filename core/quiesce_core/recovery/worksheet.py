@@ -18,7 +18,7 @@ import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, groupby
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -42,7 +42,6 @@ from quiesce_core.recovery.tracing import RecordTrace
 from quiesce_core.recovery.vertices import may_have_links
 from quiesce_core.snapshot.pages import PAGE_POSITIONS
 
-Item = TypeVar("Item")
 # Big-endian, so that packed record ids sort in id order.
 _ID = struct.Struct(">HQ")
 # With up to nine columns, this stays within the 999 parameters that older versions of SQLite allow.
@@ -436,7 +435,7 @@ class Worksheet:
         return int(self._execute(query, values).fetchone()[0])
 
 
-def batch_items(
+def batch_items[Item](
     items: Iterable[Item], measure_bytes: Callable[[Item], int] = lambda _: 0, *, max_count: int = 0
 ) -> Iterator[list[Item]]:
     """Yield items in batches, limited in count and bytes like one recovery step. `max_count` overrides the count."""

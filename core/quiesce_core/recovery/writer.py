@@ -239,7 +239,7 @@ class PartWriter:
                 return False
         try:
             _check_budget(await self._plan_write(tasks, on_draft=False), schema)
-        except (BatchTooLarge, InvalidDocument):
+        except BatchTooLarge, InvalidDocument:
             return False
         return True
 
@@ -311,7 +311,7 @@ class PartWriter:
             plan = WritePlan(changes)
             try:
                 await self._apply_plan(plan, self._attempt.version_floor)
-            except (BatchTooLarge, StaleVersion, UnknownRecord):
+            except BatchTooLarge, StaleVersion, UnknownRecord:
                 return
             self._sheet.add_written(plan)
             self._sheet.mark_records_needed((change.rid for change in changes), needed=False)

@@ -14,7 +14,6 @@ import contextlib
 import os
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 import msgspec
 
@@ -115,11 +114,8 @@ class ArchiveStart(msgspec.Struct, frozen=True):
     at_ms: int
 
 
-Marker = TypeVar("Marker", bound=msgspec.Struct)
-
-
 @dataclass(frozen=True, slots=True)
-class StoredMarker(Generic[Marker]):
+class StoredMarker[Marker: msgspec.Struct]:
     """A marker with its object name and its subject, such as a snapshot id."""
 
     name: str
@@ -127,7 +123,7 @@ class StoredMarker(Generic[Marker]):
     value: Marker
 
 
-class MarkerStore(Generic[Marker]):
+class MarkerStore[Marker: msgspec.Struct]:
     """Reads and writes the markers of one kind, which are stored as `<prefix>/<subject>.<random>.json`."""
 
     def __init__(self, objects: ObjectStore, marker_type: type[Marker], prefix: str) -> None:

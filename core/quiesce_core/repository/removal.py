@@ -191,7 +191,7 @@ def pin_snapshot(
         if until_ms is None:
             # Otherwise an intruder could remove the pin without a trace, and let retention delete the snapshot.
             repository.lock_object(name, now_ms)
-    except (QuiesceError, ReadAbandoned):
+    except QuiesceError, ReadAbandoned:
         pins.remove(name)
         raise
     return name
@@ -444,7 +444,7 @@ def build_min_redundancy_check(
         # Reread the manifest, because a cached copy would hide bit rot.
         try:
             repository.read_manifest(manifest.snapshot_id)
-        except (DamagedObject, UnknownSnapshot):
+        except DamagedObject, UnknownSnapshot:
             return False
         return True
 

@@ -592,7 +592,7 @@ def _share_packs(manifest: Manifest, shared_packs: dict[PackSummary, PackSummary
     if not shared_packs:
         cached = [other for other in list(cache.values()) if other is not None]
         shared_packs.update((pack, pack) for pack in _collect_packs(cached))
-    manifest.packs[:] = map(shared_packs.setdefault, manifest.packs, manifest.packs)
+    manifest.packs[:] = map(shared_packs.setdefault, manifest.packs, manifest.packs, strict=True)
 
 
 def _collect_packs(manifests: Iterable[SnapshotContent]) -> set[PackSummary]:
@@ -786,7 +786,7 @@ def read_snapshot_lock_end_ms(locking: ObjectLockSettings, manifest: Manifest) -
 def _read_base(repository: Repository, manifest: Manifest) -> Manifest | None:
     try:
         return repository.read_manifest(manifest.base or "")
-    except (UnknownSnapshot, DamagedObject):
+    except UnknownSnapshot, DamagedObject:
         return None
 
 

@@ -119,7 +119,7 @@ def make_field_reader(fields: Sequence[str], opaque_fields: Container[str] = ())
             if decode_in_one_step is not None and body.count(b",") <= max_commas:
                 values = decode_in_one_step(body)
             else:
-                values = tuple(map(decode_field, names, get_splitter()(body)))
+                values = tuple(map(decode_field, names, get_splitter()(body), strict=True))
         except (ValueError, msgspec.MsgspecError, InvalidOperation, RecursionError) as error:
             raise InvalidDocument(where="an index or a constraint", detail=_describe_decode_error(error)) from None
         return values[0], values[1:]

@@ -34,7 +34,7 @@ from collections.abc import (
 )
 from contextlib import AbstractContextManager, aclosing, asynccontextmanager, nullcontext, suppress
 from functools import partial
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, Protocol, cast
 
 import grpc
 import grpc.aio
@@ -109,7 +109,6 @@ from quiesce_core.server.shares import (
 )
 
 AdmissionCheck = Callable[[Context], None] | None
-Item = TypeVar("Item", bound=Message)
 # Smaller messages are not charged to a pool. Even one per open call takes no more memory than a few large messages.
 _SMALL_MESSAGE_BYTES = 32 << 10
 # The cache must be bounded, because a catch-all service that refuses every call matches any method name.
@@ -563,7 +562,9 @@ def get_max_response_bytes(request: object) -> int:
     return min(getattr(request, "max_response_bytes", 0) or RESPONSE_BYTES, MESSAGE_BYTES)
 
 
-def paginate(request: PagedRequest, items: Iterable[Item], get_name: Callable[[Item], str]) -> tuple[list[Item], str]:
+def paginate[Item: Message](
+    request: PagedRequest, items: Iterable[Item], get_name: Callable[[Item], str]
+) -> tuple[list[Item], str]:
     """Return the next page of items that fits in one response, and the `next_page_token`, which is "" at the end.
 
     The token is the name of the page's last item, so names must be unique and the order must be stable across requests.

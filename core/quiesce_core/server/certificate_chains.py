@@ -10,7 +10,6 @@ from __future__ import annotations
 import hashlib
 import time
 from collections.abc import Sequence
-from typing import TypeVar
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
@@ -28,7 +27,6 @@ from quiesce.rpc.tls import DNS_NAME
 from quiesce.text import format_time
 from quiesce_core.server.expiry import CertificateExpiry
 
-E = TypeVar("E", bound=x509.ExtensionType)
 _Policies = set[x509.ObjectIdentifier]
 
 # The common name of every authority that `quiesce certs` creates.
@@ -314,7 +312,7 @@ def _format_name(name: x509.Name) -> str:
     return f"`{repr(text[:_MAX_NAME_LENGTH])[1:-1]}`"
 
 
-def _find_extension(certificate: x509.Certificate, extension_type: type[E]) -> E | None:
+def _find_extension[E: x509.ExtensionType](certificate: x509.Certificate, extension_type: type[E]) -> E | None:
     try:
         return certificate.extensions.get_extension_for_class(extension_type).value
     except x509.ExtensionNotFound:
@@ -387,7 +385,7 @@ def _is_issued_by(certificate: x509.Certificate, authority: x509.Certificate) ->
     """Return whether a certificate was signed directly by this authority."""
     try:
         certificate.verify_directly_issued_by(authority)
-    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+    except ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm:
         return False
     return True
 

@@ -134,7 +134,7 @@ def adopt_authority(directory: Path, certificates: bytes, key: bytes) -> Path:
         trusted = x509.load_pem_x509_certificates(certificates)
         public_key = serialization.load_pem_private_key(key, None).public_key()
         [new_authority] = [certificate for certificate in trusted if certificate.public_key() == public_key]
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise InvalidRequest(
             detail="the certificate authority in the recovery kit is damaged. Create a new recovery kit"
         ) from None
@@ -180,7 +180,7 @@ def remove_old_authority(directory: Path) -> Path:
     for path in sorted(directory.glob(f"*/{CERTIFICATE}")):
         try:
             x509.load_pem_x509_certificate(read_file(path)).verify_directly_issued_by(certificate)
-        except (ValueError, TypeError, InvalidSignature):
+        except ValueError, TypeError, InvalidSignature:
             stale_daemons.append(path.parent.name)
     if stale_daemons:
         names = ", ".join(stale_daemons)

@@ -6,6 +6,8 @@ import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from typing import Any
 
+from google.protobuf.message import Message
+
 from quiesce.addresses import to_client_address
 from quiesce.client import AsyncClient
 from quiesce.client.admin import AsyncAdmin
@@ -30,7 +32,7 @@ from quiesce.internal.v1.database_recovery_pb2 import (
 )
 from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.rpc.credentials import Credentials
-from quiesce.rpc.method import ResponseT, RpcCall
+from quiesce.rpc.method import RpcCall
 from quiesce.v1 import node_pb2
 from quiesce.v1.changes_pb2 import ChangeLogStatus, Replication, WatchRequest, WatchResponse
 from quiesce.v1.node_pb2 import CheckpointPosition, RestoreNodeRequest, RestoreProgress
@@ -241,7 +243,7 @@ class DaemonAdmin(AsyncAdmin):
 
     async def watch_all(
         self, after: WatchToken | None = None, *, with_secrets: bool = False
-    ) -> AsyncGenerator[WatchResponse, None]:
+    ) -> AsyncGenerator[WatchResponse]:
         """Yield the changes to all databases, including hidden ones, plus a progress update about once a second.
 
         Every response contains complete changes, never fragments, and has been confirmed by a majority of the voters.
@@ -285,7 +287,9 @@ class DaemonAdmin(AsyncAdmin):
         """Add entries to the audit log."""
         await self._calls.call_leader(internal_rpc.AuditLog.Append.with_request(request))
 
-    async def _call_node(self, node_id: int, call: RpcCall[ResponseT], timeout_s: float) -> ResponseT:
+    async def _call_node[ResponseT: Message](
+        self, node_id: int, call: RpcCall[ResponseT], timeout_s: float
+    ) -> ResponseT:
         return await self._calls.connections.call(await self._resolve_node_address(node_id), call, timeout_s)
 
     async def _resolve_node_address(self, node_id: int) -> str:
@@ -297,7 +301,7 @@ class DaemonAdmin(AsyncAdmin):
             raise UnknownNode(node_id=node_id, known=", ".join(map(str, sorted(members))))
         return members[node_id]
 
-    async def _stream_from_node(
+    async def _stream_from_node[ResponseT: Message](
         self, node_id: int, call: RpcCall[ResponseT], idle_s: float
     ) -> AsyncIterator[ResponseT]:
         address = await self._resolve_node_address(node_id)

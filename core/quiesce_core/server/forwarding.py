@@ -17,7 +17,9 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
+
+from google.protobuf.message import Message
 
 from quiesce.client.connections import ConnectionPool
 from quiesce.client.watchdog import HEALTH_CHECK, NO_ANSWER_TO_PROBE, Watchdog
@@ -25,7 +27,7 @@ from quiesce.durations import FAST_POLL_S
 from quiesce.errors import Unavailable
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.credentials import AUTHORIZATION, Credentials, Metadata, uses_tls
-from quiesce.rpc.method import ResponseT, RpcCall, RpcMethod
+from quiesce.rpc.method import RpcCall, RpcMethod
 from quiesce.tasks import cancel_tasks
 from quiesce_core.base.waiting import run_until_first_completes
 from quiesce_core.server.access import CALLER
@@ -34,8 +36,6 @@ from quiesce_core.server.calls import Context, build_origin_metadata, get_header
 # The metadata that marks a forwarded call. Any caller may set it, because it only turns forwarding off.
 FORWARDED_KEY = "quiesce-forwarded"
 _PUBLIC_PACKAGE = "/quiesce.v1."
-
-Result = TypeVar("Result")
 
 
 def find_public_method(path: str) -> RpcMethod[..., Any, Any] | None:
@@ -87,7 +87,7 @@ class LeaderConnections(ConnectionPool):
         if cause:
             raise build_unsent_error(address, cause)
 
-    async def wait_for_response(
+    async def wait_for_response[Result](
         self, response: Awaitable[Result], address: str, is_replaced: Callable[[], bool], *, grace_s: float
     ) -> Result:
         """Return a forwarded call's response, or raise Unavailable if its receiver was replaced and does not respond.
@@ -126,7 +126,9 @@ def build_unsent_error(address: str, detail: str) -> Unavailable:
     return error
 
 
-def build_forwarded_call(call: RpcCall[ResponseT], context: Context, credentials: Credentials) -> RpcCall[ResponseT]:
+def build_forwarded_call[ResponseT: Message](
+    call: RpcCall[ResponseT], context: Context, credentials: Credentials
+) -> RpcCall[ResponseT]:
     """Return `call` with the metadata that tells the leader who made it. `credentials` are those of the connection."""
     # The leader limits a caller without a token by its address, so it must be able to trust that address.
     is_authenticated = CALLER.get() is not None

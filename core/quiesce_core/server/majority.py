@@ -12,7 +12,6 @@ import math
 import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from blake3 import blake3
 
@@ -51,9 +50,7 @@ MAX_COMPARISONS = 12
 # If a majority consists of a store and its copy, the other voters get this long to contradict it.
 _OBJECTION_TIMEOUT_S = 4 * _HEDGE_DELAY_S
 # The responses that include the provenance of the responding node's store.
-ResponseT = TypeVar(
-    "ResponseT", bound=ConfirmChangesResponse | GetChangeLogResponse | GetReplicationResponse | SystemState
-)
+type _ProvenanceResponse = ConfirmChangesResponse | GetChangeLogResponse | GetReplicationResponse | SystemState
 
 
 def compute_changes_digest(changes: Iterable[Change]) -> bytes:
@@ -66,7 +63,7 @@ def compute_changes_digest(changes: Iterable[Change]) -> bytes:
 
 
 @dataclass(frozen=True, slots=True)
-class _VoterAnswer(Generic[ResponseT]):
+class _VoterAnswer[ResponseT: _ProvenanceResponse]:
     address: str
     response: ResponseT
 
@@ -84,7 +81,7 @@ class MajorityReader:
         # The address of the voter that sends the changes, for each open stream.
         self._stream_sources: list[str] = []
 
-    async def read(
+    async def read[ResponseT: _ProvenanceResponse](
         self, call: RpcCall[ResponseT], subject: str, get_key: Callable[[ResponseT], object]
     ) -> list[ResponseT]:
         """Send a read to the voters, and return the matching responses of a majority.
@@ -122,7 +119,7 @@ class MajorityReader:
                 else:
                     await self._back_off_or_raise(attempts, error)
 
-    async def stream_changes(self, request: WatchRequest) -> AsyncGenerator[WatchResponse, None]:
+    async def stream_changes(self, request: WatchRequest) -> AsyncGenerator[WatchResponse]:
         """Stream the changes after `request.after`, yielding each response only once a majority has confirmed it.
 
         One voter, the source, sends the changes, and the others compare a digest. If they disagree, the next voter
@@ -174,7 +171,7 @@ class MajorityReader:
 
     async def _stream_from(
         self, source: str, request: WatchRequest, attempts: RetryState
-    ) -> AsyncGenerator[WatchResponse, None]:
+    ) -> AsyncGenerator[WatchResponse]:
         """Yield one voter's responses as they are confirmed, advancing `request.after` past each one."""
         attempts.check_remaining_s(time.monotonic())
         select_method = build_selector(internal_rpc.ChangeLog.WatchAll.with_request(request))
@@ -225,7 +222,7 @@ class MajorityReader:
                 voters, [own_answer, *answers], call, subject, lambda answer: answer.confirmed
             )
 
-    async def _check_independence(
+    async def _check_independence[ResponseT: _ProvenanceResponse](
         self,
         voters: Sequence[str],
         majority: Sequence[_VoterAnswer[ResponseT]],
@@ -249,7 +246,9 @@ class MajorityReader:
         if not can_overrule(supporters, opponents, len(voters)):
             raise NoMajorityAgrees(subject=subject)
 
-    async def _ask_for_objections(self, addresses: Iterable[str], call: RpcCall[ResponseT]) -> list[ResponseT]:
+    async def _ask_for_objections[ResponseT: _ProvenanceResponse](
+        self, addresses: Iterable[str], call: RpcCall[ResponseT]
+    ) -> list[ResponseT]:
         """Return the responses of the nodes that respond soon. A node that hangs delays only an occasional call."""
         now_s = time.monotonic()
         self._silent_until_s = {address: end_s for address, end_s in self._silent_until_s.items() if end_s > now_s}
@@ -262,7 +261,7 @@ class MajorityReader:
                 self._silent_until_s[address] = time.monotonic() + _MEMBERS_TTL_S
         return [answer for answer in answers.values() if not isinstance(answer, QuiesceError)]
 
-    async def _collect_agreement(
+    async def _collect_agreement[ResponseT: _ProvenanceResponse](
         self,
         addresses: Sequence[str],
         *,

@@ -22,15 +22,12 @@ from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import suppress
 from contextvars import ContextVar
 from enum import IntEnum
-from typing import Any, NamedTuple, Self, TypeVar
+from typing import Any, NamedTuple, Self
 
 from quiesce.durations import RETRY_SOON_MS
 from quiesce.errors import QuiesceError, ServerOverloaded
 from quiesce.limits import UNAUTHENTICATED_CPU_PERCENT
 from quiesce_core.base.throttle import Throttle
-
-Result = TypeVar("Result")
-Item = TypeVar("Item")
 
 # The reserves for daemons and for administrators are each 1/16 of a pool.
 _RESERVE_DIVISOR = 16
@@ -125,7 +122,7 @@ class Slot:
             raise self.pool.refuse(self.principal)
         self.pool.set_amount(self, amount)
 
-    async def run_in_thread(self, work: Callable[[], Result]) -> Result:
+    async def run_in_thread[Result](self, work: Callable[[], Result]) -> Result:
         """Run `work` in a thread. Hold the slot until the thread finishes, even if the caller is cancelled."""
         self.evict = None
         future = asyncio.get_running_loop().run_in_executor(None, work)
@@ -506,7 +503,7 @@ class TurnQueue:
             del self._waiters[principal]
 
 
-def interleave_by_owner(items: Iterable[Item], get_owner: Callable[[Item], Hashable]) -> list[Item]:
+def interleave_by_owner[Item](items: Iterable[Item], get_owner: Callable[[Item], Hashable]) -> list[Item]:
     """Return the first item of each owner, then the second of each, and so on.
 
     This provides fair eviction for caches and histories: truncating the result takes from the largest owner first.

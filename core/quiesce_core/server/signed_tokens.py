@@ -132,7 +132,7 @@ def _omit_trusted(intermediates: list[x509.Certificate], authorities_path: Path)
     """Return the intermediates that are not in a `ca.crt`, or all of them if that file is unusable."""
     try:
         trusted = x509.load_pem_x509_certificates(read_file(authorities_path))
-    except (FileUnusable, ValueError):
+    except FileUnusable, ValueError:
         return intermediates
     return [intermediate for intermediate in intermediates if intermediate not in trusted]
 
@@ -143,7 +143,7 @@ def _encode_claims(
     headers = {"x5c": [_encode_certificate(certificate)]}
     if intermediates:
         headers[_INTERMEDIATES_FIELD] = [_encode_certificate(intermediate) for intermediate in intermediates]
-    return jwt.encode(claims, private_key, algorithm=_select_jwt_algorithm(private_key), headers=headers)
+    return jwt.encode(claims, jwt.Key.load(private_key, _select_jwt_algorithm(private_key)), headers=headers)
 
 
 def _encode_certificate(certificate: x509.Certificate) -> str:
@@ -152,9 +152,9 @@ def _encode_certificate(certificate: x509.Certificate) -> str:
 
 def _select_jwt_algorithm(key: object) -> str:
     """Return the name of the signature algorithm for a key (RFC 7518, section 3.1), or "" if there is none."""
-    if isinstance(key, ec.EllipticCurvePrivateKey):
+    if isinstance(key, ec.EllipticCurvePrivateKey | ec.EllipticCurvePublicKey):
         return {"secp256r1": "ES256", "secp384r1": "ES384"}.get(key.curve.name, "")
-    return "RS256" if isinstance(key, rsa.RSAPrivateKey) else ""
+    return "RS256" if isinstance(key, rsa.RSAPrivateKey | rsa.RSAPublicKey) else ""
 
 
 def verify_token(token: str, authorities: bytes) -> tuple[str, float]:
@@ -182,7 +182,8 @@ def _verify_claims(token: str, authorities: bytes, *, required: str) -> _Verifie
     try:
         certificate, *intermediates = _read_chain(token)
         path = verify_chain(certificate, intermediates, authorities)
-        key: Any = certificate.public_key()
+        public_key: Any = certificate.public_key()
+        key = jwt.Key.load(public_key, _select_jwt_algorithm(public_key))
         claims = jwt.decode(token, key, algorithms=_ALGORITHMS, leeway=CLOCK_SKEW_S, options={"require": [required]})
     except NotAuthenticated:
         raise

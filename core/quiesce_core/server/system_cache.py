@@ -93,7 +93,7 @@ async def scan_system_class(client: AsyncClient, name: str) -> list[RawRecord]:
     try:
         batches = client.raw.scan_packed(SYSTEM, class_name=name)
         return [record async for batch in batches for record in unpack_records(batch)]
-    except (UnknownDatabase, UnknownClass):
+    except UnknownDatabase, UnknownClass:
         return []
 
 

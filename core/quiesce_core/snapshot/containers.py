@@ -13,9 +13,9 @@ from __future__ import annotations
 import json
 import math
 import struct
-import sys
 from collections.abc import Callable, Sequence
-from typing import Any, Literal, NamedTuple, TypeVar, get_args
+from compression import zstd
+from typing import Any, Literal, NamedTuple, get_args
 
 import lz4.frame
 import msgspec
@@ -23,12 +23,6 @@ from blake3 import blake3
 
 from quiesce_core._native import apply_delta, encode_delta, segment_digest, segment_signature
 
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
-
-Document = TypeVar("Document", bound=msgspec.Struct)
 # How a repository compresses full segments.
 Compression = Literal["zstd", "lz4"]
 COMPRESSIONS: tuple[Compression, ...] = get_args(Compression)
@@ -311,7 +305,7 @@ def unseal_json(data: bytes) -> dict[str, Any]:
     return document
 
 
-def unseal_json_as(
+def unseal_json_as[Document: msgspec.Struct](
     document_type: type[Document],
     data: bytes,
     *versions: int,

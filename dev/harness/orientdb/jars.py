@@ -47,7 +47,7 @@ def fetch_jars(version: str | None = None) -> Jars:
     missing = [name for name, path in programs.items() if path is None]
     if missing:
         raise EngineUnavailable(
-            f"{' and '.join(missing)} not found: the real OrientDB needs a JDK (17 or later) and Maven"
+            f"{' and '.join(missing)} not found: the real OrientDB needs a JDK (25 or later) and Maven"
         )
     output = BUILD / version
     output.mkdir(parents=True, exist_ok=True)

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
-from typing import Any, TypeVar, cast, overload
+from typing import Any, overload
 
 import structlog
 
@@ -60,7 +60,6 @@ from quiesce_node.store import StoreView
 Part = CombineResponse.Part
 KeyedRead = GetRequest | LookupRequest
 KeyedReadResponse = GetResponse | LookupResponse
-Request = TypeVar("Request")
 # The protobuf tags and lengths around one part of a response.
 _PART_BYTES = 16
 # A larger request gets its own log entry or view, so that it does not delay the small requests.
@@ -118,7 +117,7 @@ class BatchExecutor:
             return None
         self._calls.check_cluster_id(context)
         try:
-            return cast("KeyedReadResponse | None", await self._read_batcher.execute_in_batch(request, context))
+            return await self._read_batcher.execute_in_batch(request, context)
         except MaxResponseBytesExceeded:
             return None
 
@@ -185,7 +184,7 @@ class BatchExecutor:
                 handler: Any = self._add_write_parts if kind == "write" else self._add_read_parts
                 yield self._execute_group(kind, requests, handler, limit_bytes, context)
 
-    async def _execute_group(
+    async def _execute_group[Request](
         self,
         kind: str,
         requests: dict[int, Request],
@@ -439,7 +438,7 @@ def _add_error_part(response: CombineResponse, part_index: int, exception: Excep
     )
 
 
-def _count_client_requests(kind: str, requests: Iterable[Request]) -> int:
+def _count_client_requests[Request](kind: str, requests: Iterable[Request]) -> int:
     """Count the requests in a group that come from clients. Empty parts are not counted."""
     if not kind:
         return 0

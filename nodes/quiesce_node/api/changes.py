@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import structlog
 
@@ -63,7 +63,6 @@ from quiesce_node.store.change_log import ChangeLogView, build_change_log_status
 from quiesce_node.store.checkpoint_reader import read_cluster_tallies
 from quiesce_node.store.store import Store
 
-Result = TypeVar("Result")
 # Watches poll for new changes, so that one message carries many small writes.
 # The archiver buffers changes for seconds anyway, and each message takes CPU time away from writes. If it is
 # in a hurry, it calls `FlushWatches`.
@@ -262,7 +261,7 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
         if self._state.node_id in self._state.store.state.diverged.named_at:
             raise NodeAbstains(node_id=self._state.node_id)
 
-    async def _read_store(self, read: Callable[[], Result]) -> Result:
+    async def _read_store[Result](self, read: Callable[[], Result]) -> Result:
         """Run `read` in a thread. Raise OutOfService if the store turns out to be damaged."""
         try:
             return await asyncio.wrap_future(await self._scheduler.submit(read))
@@ -546,7 +545,7 @@ class ChangeLogTrimmer:
                     self._accepted_writes_at_s = time.monotonic()
                 try:
                     await self._maintain_change_log()
-                except (DamagedStore, DiskFailed):
+                except DamagedStore, DiskFailed:
                     raise
                 except QuiesceError as error:
                     _log.info("change log maintenance failed", error=str(error))

@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import zip_longest
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from quiesce.errors import NotAllowed, NotAuthenticated, QuiesceError
 from quiesce.limits import BATCHED_REQUESTS
@@ -23,8 +23,6 @@ from quiesce_core.server.access import CALLER, USER_CALLS, UserCall
 from quiesce_core.server.calls import Context, get_remaining_timeout_s
 from quiesce_core.server.shares import PRINCIPAL, Pool, Principal
 
-Request = TypeVar("Request")
-Response = TypeVar("Response")
 # The caller and the user on whose behalf it acts, and the remaining seconds of its calls, rounded to a tenth.
 _BatchKey = tuple[tuple[Principal, str] | None, float]
 # How long a batch may wait for the previous one. This keeps the deadlines of its calls close together during an outage.
@@ -47,7 +45,7 @@ class _Batch:
     task: asyncio.Task[None] | None = None
 
 
-class CallBatcher(Generic[Request, Response]):
+class CallBatcher[Request, Response]:
     """Collects concurrent calls of one kind into batches.
 
     Args:
@@ -142,7 +140,7 @@ class CallBatcher(Generic[Request, Response]):
         try:
             with self._open_requests.acquire(PRINCIPAL.get(), len(calls)):
                 outcomes = await self._execute([call.request for call in calls], most_patient_call.context)
-        except (NotAuthenticated, NotAllowed):
+        except NotAuthenticated, NotAllowed:
             # Nothing was executed. Each call now runs by itself, so that only the revoked ones fail.
             outcomes = []
         except QuiesceError as error:

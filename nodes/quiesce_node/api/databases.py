@@ -6,7 +6,6 @@ from __future__ import annotations
 import contextlib
 import copy
 from collections.abc import Iterable
-from typing import TypeVar
 
 from quiesce.errors import BatchTooLarge, InvalidRequest, UnknownDatabase
 from quiesce.internal.v1 import database_recovery_pb2, database_recovery_pb2_grpc
@@ -29,8 +28,6 @@ from quiesce_node.api.validation import (
 from quiesce_node.api.views import ReadScheduler, ViewProvider
 from quiesce_node.serving.calls import ClientCalls
 from quiesce_node.serving.proposals import Proposer
-
-Change = TypeVar("Change", databases_pb2.AlterSchemaRequest, databases_pb2.PublishDatabaseRequest)
 
 # Threads that check the regular expressions in a schema change. A single user can occupy only one.
 _PATTERN_THREADS = 2
@@ -160,7 +157,9 @@ class DatabasesService(databases_pb2_grpc.DatabasesServicer, database_recovery_p
                     return view.get_database(request.name)
 
 
-def _copy_without_response_limit(request: Change) -> Change:
+def _copy_without_response_limit[Change: (databases_pb2.AlterSchemaRequest, databases_pb2.PublishDatabaseRequest)](
+    request: Change,
+) -> Change:
     """Return the request as it belongs in the Raft log. The original keeps its limit, because it may be forwarded."""
     stripped = copy.deepcopy(request)
     stripped.ClearField("max_response_bytes")

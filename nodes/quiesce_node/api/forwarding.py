@@ -18,6 +18,8 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
+from google.protobuf.message import Message
+
 from quiesce.client.connections import NODE_ID_KEY, Connection
 from quiesce.client.retries import LOST_ATTEMPT, describe_failure, is_outcome_ambiguous
 from quiesce.durations import FAST_POLL_S
@@ -40,7 +42,7 @@ from quiesce.limits import CONNECTION_CALLS
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.credentials import Credentials, Metadata
 from quiesce.rpc.leader_hints import LEADER_KEY, REQUIRE_LEADER_KEY
-from quiesce.rpc.method import Idempotency, ResponseT, RpcCall, RpcMethod
+from quiesce.rpc.method import Idempotency, RpcCall, RpcMethod
 from quiesce.v1.records_pb2 import CombineRequest, CombineResponse, WriteRequest
 from quiesce_core.server.calls import Context, get_header, get_remaining_timeout_s
 from quiesce_core.server.forwarding import (
@@ -137,7 +139,7 @@ class NodeForwarder:
 
         return answer_or_relay
 
-    async def _relay(self, call: RpcCall[ResponseT], context: Context, node_id: int) -> ResponseT:
+    async def _relay[ResponseT: Message](self, call: RpcCall[ResponseT], context: Context, node_id: int) -> ResponseT:
         """Send a call once to another node on behalf of the current caller, and return the response.
 
         Raises:
@@ -169,7 +171,7 @@ class NodeForwarder:
             node_id=node_id, addresses=address, relay_id=self._node_id, detail=detail, seconds=f"{timeout_s:g}"
         )
 
-    async def forward(self, call: RpcCall[ResponseT], context: Context) -> ResponseT:
+    async def forward[ResponseT: Message](self, call: RpcCall[ResponseT], context: Context) -> ResponseT:
         """Send a call to the leader on behalf of the current caller, and return the response.
 
         If this node wins the election that the call is waiting for, it sends the call to itself. The caller's token is
@@ -190,7 +192,9 @@ class NodeForwarder:
         with await self._slots.wait_and_acquire(PRINCIPAL.get(), wait_s):
             return await self._send_with_retries(call, context, wait_until_s)
 
-    async def _send_with_retries(self, call: RpcCall[ResponseT], context: Context, wait_until_s: float) -> ResponseT:
+    async def _send_with_retries[ResponseT: Message](
+        self, call: RpcCall[ResponseT], context: Context, wait_until_s: float
+    ) -> ResponseT:
         """Send a call until a leader answers it, as long as that is safe and `wait_until_s` has not passed."""
         # Set once an attempt that may have taken effect has been lost.
         lost_attempt: OutcomeUnknown | None = None
@@ -216,7 +220,7 @@ class NodeForwarder:
             # There is no backoff, because a client is waiting, and looking up the leader costs nothing.
             await asyncio.sleep(FAST_POLL_S)
 
-    async def _attempt(
+    async def _attempt[ResponseT: Message](
         self, call: RpcCall[ResponseT], context: Context, address: str, wait_until_s: float
     ) -> ResponseT:
         """Send a call once. Raises the leader's error, Unavailable if it fails, or NoLeader if `address` is empty."""
@@ -236,7 +240,7 @@ class NodeForwarder:
         # A former leader may have committed the call before its handover, and can take long to apply it.
         return await self._connections.wait_for_response(response, address, is_replaced, grace_s=math.inf)
 
-    async def _send(self, call: RpcCall[ResponseT], address: str, timeout_s: float) -> ResponseT:
+    async def _send[ResponseT: Message](self, call: RpcCall[ResponseT], address: str, timeout_s: float) -> ResponseT:
         def select_method(connection: Connection) -> Any:
             method = call.method.bind(connection.channel)
             return _collect_parts(method) if isinstance(call.request, CombineRequest) else method

@@ -17,7 +17,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator
 from concurrent.futures import Future
 from itertools import chain
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import structlog
 
@@ -62,7 +62,6 @@ from quiesce_node.store.view import PackedRecords
 SLOT_TIMEOUT_S = 2.0
 SCAN_RESPONSE_RECORDS = 2_000
 SCAN_RESPONSE_BYTES = 512 << 10
-Message = TypeVar("Message")
 # A point read takes about a microsecond, while switching to a thread costs about fifty. Small reads therefore run on
 # the event loop. They block the loop, so both their record count and their size are limited.
 _INLINE_READS = 256
@@ -72,8 +71,6 @@ _FIELD_BYTES = 6
 # The estimated encoded size of an index entry without its key.
 _INDEX_ENTRY_OVERHEAD_BYTES = 16
 _log = structlog.get_logger("records")
-Request = TypeVar("Request", records_pb2.GetRequest, records_pb2.LookupRequest, records_pb2.ReadRangesRequest)
-Response = TypeVar("Response")
 
 
 class RecordsService(records_pb2_grpc.RecordsServicer):
@@ -200,7 +197,10 @@ class RecordsService(records_pb2_grpc.RecordsServicer):
             async with self._scheduler.run_inline(view):
                 return get_online_database(view, name)
 
-    async def _run_read(
+    async def _run_read[
+        Request: (records_pb2.GetRequest, records_pb2.LookupRequest, records_pb2.ReadRangesRequest),
+        Response,
+    ](
         self,
         context: Context,
         view: StoreView,
@@ -409,7 +409,7 @@ def generate_index_scan_responses(
     yield message
 
 
-async def stream_messages(
+async def stream_messages[Message](
     context: Context, view: StoreView, messages: Generator[Message], scheduler: ReadScheduler, stall_s: float
 ) -> None:
     """Stream `messages` to the client. While one message is being sent, a thread prepares the next.

@@ -14,7 +14,6 @@ import re
 import time
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import TypeVar
 
 from cryptography.exceptions import InvalidKey
 from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
@@ -62,8 +61,6 @@ from quiesce_node.serving.calls import ClientCalls
 from quiesce_node.serving.proposals import Proposer
 from quiesce_node.state import ReplicatedState
 from quiesce_node.state.commands import check_administrator_remains
-
-Result = TypeVar("Result")
 
 _USER_NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,99}")
 # The names in Quiesce's own certificates are reserved, because the audit log, the history and sessions identify
@@ -507,7 +504,7 @@ class PasswordHasher:
             )
         return await self._run_in_slot(partial(_hash_password, password), PRINCIPAL.get(), context)
 
-    async def _run_in_slot(self, work: Callable[[], Result], principal: Principal, context: Context) -> Result:
+    async def _run_in_slot[Result](self, work: Callable[[], Result], principal: Principal, context: Context) -> Result:
         with self._log_ins.acquire(principal, connection=context.peer()) as log_in:
             with EvictableBlock(log_in):
                 slot = await self._hashes.wait_and_acquire(principal, _HASH_WAIT_S)

@@ -16,7 +16,7 @@ import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable
 from concurrent.futures import Executor, Future
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from quiesce.durations import LOCAL_POLL_S
 from quiesce.errors import (
@@ -64,7 +64,6 @@ _SCANNED_FAMILIES = {
     records_pb2.ReadRangesRequest: INDEXES,
 }
 _STREAMING_REQUESTS = (records_pb2.ScanRequest, records_pb2.ScanIndexRequest)
-Result = TypeVar("Result")
 
 # More threads would only wait for the interpreter lock.
 READ_THREADS = 4
@@ -223,7 +222,7 @@ class ReadScheduler:
         self._paid_at_s = defaultdict[Principal, float](float)
         self._turns = defaultdict[Principal, asyncio.Lock](asyncio.Lock)
 
-    async def submit(self, work: Callable[[], Result]) -> Future[Result]:
+    async def submit[Result](self, work: Callable[[], Result]) -> Future[Result]:
         """Wait for a free thread, and start `work` in it. The thread's slot is held until the work finishes.
 
         Raises:

@@ -150,7 +150,7 @@ def _check_store_content(
         with open_read_only_mirror(directory, strict_wal=strict_wal) as engine:
             try:
                 state = load_state(engine)
-            except (DamagedStore, DiskFailed):
+            except DamagedStore, DiskFailed:
                 # Cross-checks need the state, but scanning can still locate the damaged files.
                 for family in (SCHEMA, CHANGES, *_FAMILY_ORDER):
                     _scan_for_damage(engine, family, directory, result.findings)

@@ -517,7 +517,7 @@ class IndexCheck:
                     if self._engine.get(INDEXES, key) != value:
                         text = f"record {keys.format_rid(cluster, position)} has this key, but its entry is missing"
                         self._add_finding(_format_index_entry(index, key), text)
-        except (DamagedStore, DiskFailed):
+        except DamagedStore, DiskFailed:
             raise
         except QuiesceError:
             # An invalid document is reported by `add_expected_entries`, or by its record cluster's checksum.

@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import structlog
 
@@ -44,7 +44,6 @@ WATCH_INTERVAL_S = 1.0
 _RATE_WEIGHT = 0.1
 # One restart is normal after the loss of a sender. From this number on, the transfer may never finish.
 _MAX_RESTARTS = 2
-T = TypeVar("T")
 # Called with (directory, message, index) of a complete checkpoint. Returns whether it was installed.
 InstallCheckpoint = Callable[[Path, bytes, int], Awaitable[bool]]
 
@@ -425,7 +424,7 @@ class CheckpointReceiver:
 
     # --- the disk
 
-    async def _run_in_disk_thread(self, function: Callable[..., T], *args: object) -> T:
+    async def _run_in_disk_thread[T](self, function: Callable[..., T], *args: object) -> T:
         """Run `function` on the checkpoint thread. After a disk error, discard all received files."""
 
         def call_with_cleanup() -> T:

@@ -16,7 +16,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Itera
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
 
 import structlog
 
@@ -37,7 +36,6 @@ PAUSE_AFTER_DISK_FULL_S = 10.0
 # A transfer is reported as failing after this many failed attempts that completed no file.
 _MAX_FAILURES = 3
 _READ_BYTES = 1 << 20
-T = TypeVar("T")
 
 
 @dataclass(slots=True, eq=False)
@@ -60,7 +58,7 @@ class _OutgoingTransfer:
     progressed_at_s: float = 0.0
     verified_files: set[Path] = field(default_factory=set)
 
-    async def run_in_thread(self, function: Callable[..., T], *args: object) -> T:
+    async def run_in_thread[T](self, function: Callable[..., T], *args: object) -> T:
         """Run a blocking function on the transfer's thread."""
         return await asyncio.get_running_loop().run_in_executor(self.executor, function, *args)
 

@@ -55,7 +55,7 @@ class CheckpointStagingArea:
             directory = self._get_checkpoint_path(offer.checkpoint_id)
             self._earlier_files = [path for name, path in list_files(directory) if not name.endswith(_PART_SUFFIX)]
             return offer, sum_file_sizes(directory)
-        except (OSError, DecodeError, InvalidRequest):
+        except OSError, DecodeError, InvalidRequest:
             self.clear()
             return None
 

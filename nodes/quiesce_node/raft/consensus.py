@@ -27,7 +27,7 @@ from dataclasses import replace
 from functools import partial
 from operator import itemgetter
 from pathlib import Path
-from typing import TypeVar, cast
+from typing import cast
 
 import structlog
 
@@ -71,7 +71,6 @@ from quiesce_node.raft.timing import BarrierTimer, OperationTimer
 from quiesce_node.raft.transport import PeerHandlers
 
 _log = structlog.get_logger(__name__)
-Result = TypeVar("Result")
 _PROPOSAL_ID_MODULUS = 1 << 64
 # An entry that is too large for a message would block every follower forever.
 _MAX_COMMAND_BYTES = MESSAGE_BYTES - 2 * MEBIBYTE
@@ -748,7 +747,7 @@ class Consensus:
         if self._running:
             self._loop.run_in_executor(None, run_work)
 
-    async def _run_on_raft_thread(self, function: Callable[[], Result]) -> Result:
+    async def _run_on_raft_thread[Result](self, function: Callable[[], Result]) -> Result:
         result: asyncio.Future[Result] = self._loop.create_future()
         self._post(lambda: self._call_on_loop(_resolve_future, result, function()))
         return await result
@@ -797,7 +796,7 @@ class Consensus:
         self._loop.run_in_executor(None, partial(shutil.rmtree, directory, ignore_errors=True))
 
 
-def _resolve_future(future: asyncio.Future[Result], result: Result) -> None:
+def _resolve_future[Result](future: asyncio.Future[Result], result: Result) -> None:
     """Set the result, unless the caller has stopped waiting."""
     if not future.done():
         future.set_result(result)

@@ -16,7 +16,6 @@ import sys
 import traceback
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import ParamSpec, TypeVar
 
 from quiesce.errors import ExitCode, LogRolledBack, QuiesceError, WritesLost, build_disk_error, build_error_from_reason
 from quiesce.text import escape_control_characters
@@ -25,11 +24,10 @@ from quiesce_core.base.durable_files import write_durably
 from quiesce_core.daemon.log_stream import flush_logs
 from quiesce_core.snapshot.containers import MalformedObject, seal_json, unseal_json
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-
-def call_with_disk_errors(operation: str, path: Path, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+def call_with_disk_errors[**P, T](
+    operation: str, path: Path, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs
+) -> T:
     """Call `function`, converting an OSError into a DiskFailed error that reports `operation` and `path`."""
     try:
         return function(*args, **kwargs)
@@ -170,7 +168,7 @@ def read_rollback_marker(directory: Path) -> QuiesceError | None:
         marker = unseal_json(path.read_bytes())
         is_cluster_loss = marker.get("reason") == WritesLost.reason
         return (WritesLost if is_cluster_loss else LogRolledBack)(**marker["fields"])
-    except (OSError, MalformedObject, KeyError):
+    except OSError, MalformedObject, KeyError:
         return build_error_from_reason(LogRolledBack.reason, {})
 
 

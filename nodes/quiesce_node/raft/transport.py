@@ -17,7 +17,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mappi
 from contextlib import asynccontextmanager, nullcontext, suppress
 from enum import IntEnum
 from functools import partial
-from typing import TypeVar
 
 import structlog
 from google.protobuf.message import DecodeError, Message
@@ -78,7 +77,6 @@ _STARTING = "the node is still starting"
 _LINGER_S = 1.0
 # A node closes the connection without explanation if it rejects the caller's certificate, or the caller omits TLS.
 _CLOSED_DETAIL = "the connection was closed. If this keeps happening, compare the `certificates` of both nodes"
-M = TypeVar("M", bound=Message)
 
 
 class FrameKind(IntEnum):
@@ -224,7 +222,7 @@ async def _open_tcp_connection(ip_address: str, port: int) -> socket.socket:
     return connection
 
 
-async def call_peer(
+async def call_peer[M: Message](
     peer_id: int,
     address: str,
     method: PeerHello.Method.ValueType,
@@ -307,7 +305,7 @@ class PeerCall:
         if self.ended.done() and isinstance(failure := self.ended.result(), QuiesceError):
             raise failure
 
-    async def receive_response(self, response_type: type[M], *, timeout_s: float) -> M:
+    async def receive_response[M: Message](self, response_type: type[M], *, timeout_s: float) -> M:
         """Wait for the response. Raises the peer's error, Unavailable or DeadlineExceeded."""
         await asyncio.wait([self.ended], timeout=timeout_s)
         if not self.ended.done():
@@ -342,13 +340,13 @@ class PeerCall:
             return self._build_unavailable_error("the node is hung or unreachable", self._silence_s)
         except ssl.SSLError as error:
             return self._build_unavailable_error(_describe_connection_error(error), 0)
-        except (EOFError, OSError):
+        except EOFError, OSError:
             # The reason for a rejected TLS handshake is often lost, so check this node's certificate for a cause.
             reason = diagnose_own_certificate()
             return self._build_unavailable_error(
                 f"the connection was closed: {reason}" if reason else _CLOSED_DETAIL, 0
             )
-        except (InvalidRequest, DecodeError):
+        except InvalidRequest, DecodeError:
             return self._build_unavailable_error("the server is not a Quiesce node of this version", 0)
 
     def _is_stalled(self, confirmed_bytes: int) -> bool:
@@ -456,12 +454,12 @@ class IncomingCall:
         if self.caller.to_node_id != node_id:
             raise WrongNode(actual=node_id, address=self._get_called_address(), expected=self.caller.to_node_id)
 
-    async def read_request(self, request_type: type[M]) -> M:
+    async def read_request[M: Message](self, request_type: type[M]) -> M:
         """Return the next request. Raises EOFError if the caller has closed the connection."""
         _, payload = await self._frames.read_frame(large_frame_slots=self._large_frame_slots)
         return request_type.FromString(payload)
 
-    async def read_requests(self, request_type: type[M]) -> AsyncIterator[M]:
+    async def read_requests[M: Message](self, request_type: type[M]) -> AsyncIterator[M]:
         """Yield the requests until the caller closes the connection."""
         with suppress(EOFError):
             while True:

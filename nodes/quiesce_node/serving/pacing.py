@@ -12,7 +12,6 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from prometheus_client import Metric
 from prometheus_client.core import CounterMetricFamily
@@ -20,8 +19,6 @@ from prometheus_client.core import CounterMetricFamily
 from quiesce.durations import RETRY_LATER_MS
 from quiesce.errors import DeadlineExceeded, ServerOverloaded, UserThrottled
 from quiesce.limits import APPLY_DELAY_S, MEBIBYTE
-
-Result = TypeVar("Result")
 
 # The fraction of the applier's time that all users in debt share. The remainder also lets followers catch up.
 _SHARE = 0.5
@@ -74,7 +71,7 @@ class ProposalPacer:
         # The time of the latest proposal by any user other than `_last_user`.
         self._other_user_proposed_at_s = -math.inf
 
-    async def propose(
+    async def propose[Result](
         self, user: str, propose: Callable[[float], Awaitable[Result]], *, size: int, timeout_s: float, alone: bool
     ) -> Result:
         """Call `propose`, after a delay if `user` has used more than a fair share of the applier (is in debt).
@@ -162,7 +159,7 @@ class ProposalPacer:
             account.delayed_s += clock() - started_s
         return was_in_debt
 
-    async def _propose_and_charge(
+    async def _propose_and_charge[Result](
         self, account: _ApplyAccount, propose: Callable[[float], Awaitable[Result]], timeout_s: float
     ) -> Result:
         """Call `propose`, and charge the user for the proposal's apply time."""
@@ -227,7 +224,7 @@ def _count_and_build_refusal(account: _ApplyAccount) -> ServerOverloaded:
     return UserThrottled(retry_ms=RETRY_LATER_MS)
 
 
-async def wait_for_proposal(proposal: asyncio.Future[Result], timeout_s: float) -> None:
+async def wait_for_proposal[Result](proposal: asyncio.Future[Result], timeout_s: float) -> None:
     """Wait until a proposal completes. It keeps running even if this call times out or is cancelled.
 
     Raises:
@@ -241,7 +238,7 @@ async def wait_for_proposal(proposal: asyncio.Future[Result], timeout_s: float) 
         raise DeadlineExceeded(operation="The proposal", seconds=f"{timeout_s:.3g}")
 
 
-def _retrieve_error(proposal: asyncio.Future[Result]) -> None:
+def _retrieve_error[Result](proposal: asyncio.Future[Result]) -> None:
     """Keep asyncio from logging the exception of an abandoned proposal as never retrieved."""
     if not proposal.cancelled():
         proposal.exception()

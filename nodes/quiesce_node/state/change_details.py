@@ -124,7 +124,7 @@ def _add_differing_fields(names: set[str], old_body: bytes, new_body: bytes) -> 
     """Add the changed fields to `names`. Return False if there are too many, or if a body cannot be decoded."""
     try:
         return all(_add_name(names, name) for name in _find_differing_fields(old_body, new_body, names))
-    except (msgspec.MsgspecError, ValueError, ArithmeticError, RecursionError):
+    except msgspec.MsgspecError, ValueError, ArithmeticError, RecursionError:
         return False
 
 

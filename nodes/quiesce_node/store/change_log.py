@@ -81,7 +81,7 @@ class ChangeLogState(Struct, frozen=True):
         """Decode a value produced by `encode`. Raises DamagedStore."""
         numbers = unpack_value(_STATE, value)
         # The first eight numbers are four pairs of log index and command number.
-        enabled_at, complete_after, last, archived = map(ChangePosition, numbers[0:8:2], numbers[1:8:2])
+        enabled_at, complete_after, last, archived = map(ChangePosition, numbers[0:8:2], numbers[1:8:2], strict=True)
         return cls(enabled_at, complete_after, last, archived, *numbers[8:])
 
 

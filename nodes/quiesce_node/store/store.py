@@ -216,7 +216,7 @@ class Store:
         try:
             iterators = engine.open_scan_iterators()
             return iterators if engine.get_sequence_number() == published.sequence else None
-        except (KeyError, AttributeError):
+        except KeyError, AttributeError:
             # The engine was closed concurrently.
             return None
 

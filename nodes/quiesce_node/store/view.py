@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import closing
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from rocksdict import RdictIter, Snapshot
 
@@ -63,8 +63,6 @@ _RECORD_BYTES = 32
 _MATCH_BYTES = 24
 LOOKUP_LIMIT = 1000
 _RANGE_PAGE_BYTES = 1 << 20
-Step = TypeVar("Step")
-Item = TypeVar("Item")
 
 
 class StoreView:
@@ -140,7 +138,7 @@ class StoreView:
             time.monotonic() >= self._earliest_deadline_s and time.thread_time() >= self._thread_deadline_s
         )
 
-    def _iter_with_cpu_limit(self, items: Sequence[Item]) -> Iterator[Item]:
+    def _iter_with_cpu_limit[Item](self, items: Sequence[Item]) -> Iterator[Item]:
         for item in items:
             if self.is_out_of_time():
                 raise ReadTooCostly(count=len(items), seconds=READ_CPU_S)
@@ -491,7 +489,9 @@ class StoreView:
     def _scan_range(self, family: str, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         return self._scan_with_iterator(family, lambda rows: scan_range(Cursor(rows), begin, end, self._directory))
 
-    def _scan_with_iterator(self, family: str, scan_rows: Callable[[RdictIter], Iterator[Step]]) -> Generator[Step]:
+    def _scan_with_iterator[Step](
+        self, family: str, scan_rows: Callable[[RdictIter], Iterator[Step]]
+    ) -> Generator[Step]:
         """Lend the view's iterator for a column family to `scan_rows`, and yield its results.
 
         A view has one iterator per column family, so only one scan can use it at a time.

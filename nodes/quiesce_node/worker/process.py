@@ -16,7 +16,6 @@ from quiesce import __version__
 from quiesce.errors import SnapshotWorkerFailed
 from quiesce.tasks import cancel_tasks
 from quiesce.text import DAY_MS
-from quiesce_core.daemon.child_protocol import Report
 from quiesce_core.daemon.children import Child, ChildFailed, ChildProgram, run_child
 from quiesce_node.worker.orders import WorkerOrder
 
@@ -27,7 +26,7 @@ _log = structlog.get_logger("worker")
 
 
 @dataclass(frozen=True)
-class WorkerProgram(ChildProgram[Report]):
+class WorkerProgram[Report](ChildProgram[Report]):
     """A type of worker. `is_result` identifies its final report. After SIGTERM, it has `grace_s` to clean up."""
 
     grace_s: float = 2.0
@@ -35,7 +34,7 @@ class WorkerProgram(ChildProgram[Report]):
     is_result: Callable[[Report], bool] = lambda _: True
 
 
-async def run_worker(
+async def run_worker[Report](
     program: WorkerProgram[Report],
     task: object,
     *,
@@ -78,7 +77,7 @@ async def run_worker(
         raise SnapshotWorkerFailed(node_id=node_id, detail=f"{_describe_pending_upgrade()}{failure}") from failure
 
 
-async def _supervise(
+async def _supervise[Report](
     child: Child[Report], reader: asyncio.Task[Report], choose_order: Callable[[], WorkerOrder]
 ) -> Report:
     """Send changed resource limits to a worker until `reader` finishes, and return its result."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Generic, TypeVar
 
 import msgspec
 
@@ -35,10 +34,8 @@ from quiesce_node.worker.reuse import find_reusable_content
 from quiesce_node.worker.snapshot import SnapshotBuilder, SnapshotRequest
 from quiesce_node.worker.walk import CheckpointWalk, SnapshotCounts, TallyMismatch, compute_content_id, select_databases
 
-Request = TypeVar("Request")
 
-
-class CheckpointTask(msgspec.Struct, Generic[Request], frozen=True):
+class CheckpointTask[Request](msgspec.Struct, frozen=True):
     """A worker's input: the coordinator's request, and the checkpoint that it refers to."""
 
     request: Request

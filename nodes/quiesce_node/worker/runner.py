@@ -40,7 +40,6 @@ from quiesce.v1.databases_pb2 import Database
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.paths import is_bucket_address, resolve_shared_repository
 from quiesce_core.base.waiting import Notifier, run_periodically
-from quiesce_core.daemon.child_protocol import Report
 from quiesce_core.daemon.children import BACKUP_NICE
 from quiesce_core.snapshot.checksums import digest_definitions, digest_tallies
 from quiesce_core.snapshot.manifest import ManifestPosition
@@ -219,7 +218,9 @@ class CheckpointWorkers:
     def _is_drained(self) -> bool:
         return self.get_leases().drained_node_id == self.node_id
 
-    async def _stream_reports(self, program: WorkerProgram[Report], request: _Request) -> AsyncGenerator[Report]:
+    async def _stream_reports[Report](
+        self, program: WorkerProgram[Report], request: _Request
+    ) -> AsyncGenerator[Report]:
         """Start a worker, replacing any running worker of the same type, and yield its reports.
 
         A separate asyncio task (`run_to_end`) supervises the worker process and queues its reports, so that supervision
@@ -266,7 +267,7 @@ class CheckpointWorkers:
         if (error := worker.task.result()) is not None:
             raise error
 
-    async def _run_worker(
+    async def _run_worker[Report](
         self, program: WorkerProgram[Report], task: CheckpointTask[_Request], on_report: Callable[[Report], None]
     ) -> None:
         """Run a worker on a checkpoint until it finishes, its job loses the backup lease, or it is asked to stop.

@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from msgspec.structs import replace
 
@@ -51,7 +51,6 @@ _MAX_THREADS = 8
 _SEGMENTS_PER_THREAD = 2
 # Bounds the unchanged pages that wait behind a page that is still being read.
 _MAX_PENDING_PAGES = 1024
-Result = TypeVar("Result")
 # A page table row that has no pack location yet, and the result of `SegmentSink.encode_segment`.
 ReadSegment = tuple[SegmentRow, EncodedSegment | None]
 
@@ -77,11 +76,11 @@ class _SegmentThreads:
         self._executor = ThreadPoolExecutor(self._count, "segments") if self._count else None
         self.read_ahead = self._count * _SEGMENTS_PER_THREAD
 
-    def submit(self, work: Callable[[], Result]) -> Callable[[], Result]:
+    def submit[Result](self, work: Callable[[], Result]) -> Callable[[], Result]:
         """Start `work`, and return a function that waits for its result."""
         return self._executor.submit(work).result if self._executor else work
 
-    def run_in_order(self, tasks: Iterable[Callable[[], Result]]) -> Iterator[Result]:
+    def run_in_order[Result](self, tasks: Iterable[Callable[[], Result]]) -> Iterator[Result]:
         """Yield the results of the tasks, and keep one further task running in each thread."""
         pending: deque[Callable[[], Result]] = deque()
         for task in tasks:

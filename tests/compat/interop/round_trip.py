@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
 
 from dev.harness.cluster import Cluster
 from dev.harness.orientdb.engine import EngineFailed, OrientDbEngine
@@ -18,7 +17,6 @@ from quiesce_core.records.differences import Difference
 from tests.compat.interop.known_differences import ExportContext, explain_difference
 from tests.support.comparison import compare_with_database
 
-T = TypeVar("T")
 # Of what no rule explains.
 LISTED = 20
 OPTIONS = "-preserveRids=true"
@@ -142,7 +140,7 @@ class RoundTripRunner:
     def _against_database(self, path: Path, name: str) -> list[Difference]:
         return self._run(lambda client: compare_with_database(path, client, name)).listed
 
-    def _run(self, call: Callable[[AsyncClient], Awaitable[T]]) -> T:
+    def _run[T](self, call: Callable[[AsyncClient], Awaitable[T]]) -> T:
         # In this process: the start of a command would take longer than the transfer of a small database.
         async def connect_and_call() -> T:
             async with AsyncClient(self._cluster.addresses, timeout=60) as client:

@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from decimal import Decimal
 from itertools import combinations, permutations, product
-from typing import Any, TypeAlias
+from typing import Any
 
 from quiesce.errors import QuiesceError
 from quiesce.records import RID, Document, Float, LinkBag
@@ -53,7 +53,7 @@ from quiesce.sql.syntax import (
     replace_subexpressions,
 )
 
-RunSelect: TypeAlias = Callable[[Select], Iterable[SqlRow]]
+type RunSelect = Callable[[Select], Iterable[SqlRow]]
 
 # Each name is the first cell of a row in docs/sql.md.
 FRACTIONS = "a FLOAT compared with a DOUBLE or DECIMAL, a DOUBLE with a DECIMAL"

@@ -118,13 +118,15 @@ def test_both_servers_give_the_same_responses(orientdb: int, quiesce: int) -> No
         assert send_request(port, "POST", "/database/shop/memory").status == 200
     found = []
     wrong = []
-    for *request, reason in [*((*one, "") for one in SAME), *DIFFERENT, ("GET", "/disconnect", None, {}, "")]:
-        method, path, body, headers = request
+    cases = [*((*request, "") for request in SAME), *DIFFERENT]
+    cases.append(("GET", "/disconnect", None, {}, ""))
+    for method, path, body, headers, reason in cases:
+        request = method, path, body, headers
         theirs, ours = (
             send_request(port, method, resolve_record_names(port, path), resolve_record_names(port, body), headers)
             for port in (orientdb, quiesce)
         )
-        found.append(((method, path, body, headers), theirs.status, ours.status, reason))
+        found.append((request, theirs.status, ours.status, reason))
         # The responses must differ if and only if a reason is documented.
         if (theirs == ours) is bool(reason):
             wrong.append(f"{request}, {reason or 'the same'}\n  OrientDB: {theirs}\n  Quiesce:  {ours}")

@@ -82,7 +82,7 @@ class Caller:
         with Coordinator(self.cluster.coordinator_address, **credentials) as coordinator:
             try:
                 return coordinator.backups.create(policy="minutely", label=label, request_id=label).wait().snapshot_id
-            except (Unavailable, CoordinatorNotLeader):
+            except Unavailable, CoordinatorNotLeader:
                 return ""
 
     def request_with_command(self, label: str) -> str:

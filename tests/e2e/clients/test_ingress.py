@@ -168,7 +168,7 @@ def test_wrong_name_or_authority_is_reported_at_once(ingress: Ingress, tmp_path:
 
 
 def test_name_that_nginx_rejects_is_reported_at_once(ingress: Ingress) -> None:
-    credentials = ingress.credentials | {"verify_host": False}
+    credentials: dict[str, Any] = {**ingress.credentials, "verify_host": False}
     with (
         ingress.run("ssl_reject_handshake on;"),
         Client(ingress.node_address, timeout=ENDLESS_S, **credentials) as client,

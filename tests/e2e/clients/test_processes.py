@@ -23,7 +23,7 @@ from dev.harness.paths import ROOT
 from quiesce.fork_handlers import VERIFIED_RELEASES
 from tests.support.client.daemon_calls import connect_daemon_calls
 from tests.support.e2e.people import DATABASE, make_database
-from tests.support.e2e.pythons import python_with_quiesce
+from tests.support.pythons import install_python
 
 PROGRAMS_FILE = ROOT / "tests/support/client/process_programs.py"
 INTERRUPT_PROGRAMS_FILE = ROOT / "tests/support/client/interrupt_programs.py"
@@ -40,7 +40,7 @@ EXIT_PROGRAMS = (
     "exit_after_asyncio_run",
     "exit_with_paused_loop",
 )
-# Python 3.12 and later warn about each fork of a process with threads.
+# Python warns about each fork of a process with threads.
 PYTHON_OPTIONS = ("-X", "faulthandler", "-W", "ignore:This process:DeprecationWarning")
 # Use EXIT_TEST_PROGRAMS=1000 after an upgrade of gRPC or a change of the client's shutdown. Run that alone, because it
 # occupies two cores for about half an hour, and makes other scenarios time out.
@@ -197,13 +197,15 @@ def test_calls_and_timeouts_survive_a_faked_clock(cluster: Cluster, name: str) -
 @pytest.mark.parametrize(
     ("version", "count"),
     [
-        pytest.param(sysconfig.get_python_version(), len(EXIT_PROGRAMS), id="sample"),
-        pytest.param("3.11", LONG_RUN_PROGRAMS, id="oldest", marks=LONG_RUN_MARKS),
-        pytest.param("3.14", LONG_RUN_PROGRAMS, id="newest", marks=LONG_RUN_MARKS),
+        pytest.param("3.14", len(EXIT_PROGRAMS), id="sample"),
+        pytest.param("3.15", len(EXIT_PROGRAMS), id="sample on the newest"),
+        pytest.param("3.14", LONG_RUN_PROGRAMS, id="oldest", marks=LONG_RUN_MARKS),
+        pytest.param("3.15", LONG_RUN_PROGRAMS, id="newest", marks=LONG_RUN_MARKS),
     ],
 )
 def test_programs_exit_without_close_beside_a_busy_process(cluster: Cluster, version: str, count: int) -> None:
-    python = python_with_quiesce(version)
+    is_this_python = version == sysconfig.get_python_version()
+    python = sys.executable if is_this_python else install_python(version, with_client=True)
     names = list(itertools.islice(itertools.cycle(EXIT_PROGRAMS), count))
     with subprocess.Popen([sys.executable, "-c", "while True: pass"]) as busy, ThreadPoolExecutor(3) as pool:
         try:

@@ -1,4 +1,7 @@
-"""The version of Python changes neither what nodes store, nor whether their snapshots restore."""
+"""The version of Python changes neither what nodes store, nor whether their snapshots restore.
+
+This version needs Python 3.14. During an upgrade, it shares a cluster with 0.6.0, which may run on Python 3.11.
+"""
 
 from __future__ import annotations
 
@@ -8,17 +11,14 @@ from pathlib import Path
 
 import pytest
 
-from dev.harness.builds import Build
+from dev.harness.builds import Build, build_version
 from dev.harness.cluster import Cluster
-from dev.harness.daemon import Daemon
-from dev.harness.paths import ROOT
 from quiesce import Client
 from quiesce.errors import ConstraintViolated, DuplicateKey, InvalidDocument, InvalidSchemaChange
 from quiesce.v1.databases_pb2 import IndexDefinition, IndexField, SchemaChange
-from quiesce_node.levels import LEVEL
 from tests.compat.upgrade.replay import differences, made_logs
-from tests.support.e2e.pythons import python_with_quiesce
 from tests.support.nodes import entries
+from tests.support.pythons import install_python
 
 # Unicode 16 folds the first letter to the second one. In Unicode 14 they are not related.
 CAPITAL = "\ua7cb"
@@ -27,11 +27,19 @@ SMALL = "\u0264"
 EMOJI = "\U0001fae8"
 DIGIT = "\U00011f53"
 
+OLD_COMMIT = "b18969d8c40ef1f1732f9c07d5b0fa5f8458225a"
+OLD_LEVEL = 4
+NEWER = Build("this")
 
-def run(python: str, *arguments: str | Path) -> str:
-    done = subprocess.run(
-        [python, "-m", "quiesce_cli", *arguments], capture_output=True, text=True, timeout=120, cwd=ROOT
-    )
+
+@pytest.fixture(scope="module")
+def older() -> Build:
+    return build_version("0.6.0-python3.11", OLD_COMMIT, install_python("3.11"))
+
+
+def run(build: Build, *arguments: str | Path) -> str:
+    command = [build.python, "-m", "quiesce_cli", *arguments]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120, cwd=build.directory)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 
@@ -56,17 +64,14 @@ def count(client: Client, name: str) -> int:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
-def test_nodes_on_python_3_11_and_3_14_agree_and_restore_on_both(tmp_path: Path) -> None:
-    older = python_with_quiesce("3.11")
-    newer = python_with_quiesce("3.14")
+@pytest.mark.timeout(1200)
+def test_nodes_on_python_3_11_and_3_14_agree_and_restore_on_both(tmp_path: Path, older: Build) -> None:
     cluster = Cluster(tmp_path, repositories=["from-1", "from-3"])
-    for node, python in {1: older, 2: older, 3: newer}.items():
-        cluster.nodes[node] = Daemon(cluster.nodes[node].arguments, cluster.nodes[node].log, python=python)
+    for node in (1, 2):
+        cluster.nodes[node] = older.daemon(cluster.nodes[node])
     with cluster, cluster.client() as client:
-        assert [Path(f"/proc/{cluster.nodes[node].pid}/exe").resolve() for node in (1, 3)] == [
-            Path(python).resolve() for python in (older, newer)
-        ]
+        interpreters = [Path(f"/proc/{cluster.nodes[node].pid}/exe").resolve().name for node in (1, 3)]
+        assert interpreters == ["python3.11", "python3.14"]
         create_users(client)
         database = client.database("d")
         database.command("CREATE PROPERTY U.friend LINK")
@@ -97,20 +102,20 @@ def test_nodes_on_python_3_11_and_3_14_agree_and_restore_on_both(tmp_path: Path)
             with cluster.backups() as backups:
                 job = backups.create(node_id=source, repository=repository).wait().proto
             assert (job.backup.node_id, sorted(job.backup.confirmed_nodes)) == (source, [1, 2, 3]), job
-    for number, (repository, python) in enumerate(itertools.product(repositories.values(), (older, newer))):
+    for number, (repository, build) in enumerate(itertools.product(repositories.values(), (older, NEWER))):
         data = tmp_path / f"restored-{number}"
-        run(python, "restore", "latest", "--repository", tmp_path / repository, "--data", data, "--nodes", "1")
-        run(newer if python == older else older, "nodes", "check", data / "node-1")
-    run(newer, "nodes", "check", cluster.data(1))
+        run(build, "restore", "latest", "--repository", tmp_path / repository, "--data", data, "--nodes", "1")
+        run(NEWER if build is older else older, "nodes", "check", data / "node-1")
+    run(NEWER, "nodes", "check", cluster.data(1))
     run(older, "nodes", "check", cluster.data(3))
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
-def test_python_3_11_and_3_14_apply_logs_alike() -> None:
+@pytest.mark.timeout(1200)
+def test_python_3_11_and_3_14_apply_logs_alike(older: Build) -> None:
     """Outcomes, with the texts of errors, and all keys of the store are equal."""
     texts = [CAPITAL, SMALL, EMOJI, f"AΣ{CAPITAL}", f"#{DIGIT}:1", "#٣:1", DIGIT, f"202{DIGIT}-01-01", "AAAA=", "\x85"]
-    logs = made_logs(1, LEVEL)
+    logs = made_logs(1, OLD_LEVEL)
     for kind in ("STRING", "LINK", "BINARY", "DATE", "DECIMAL"):
         index = entries.new_index("U", "a", fields=[IndexField(name="a", key_type=kind, collate="ci")])
         properties = [{"name": "b", "type": kind}, {"name": "c", "type": "DATE", "max": "2000-01-01"}]
@@ -124,5 +129,4 @@ def test_python_3_11_and_3_14_apply_logs_alike() -> None:
                 for value in (text, [text], {text: 1})
             ]
         logs.append(log)
-    older, newer = (Build(version, python=python_with_quiesce(version)) for version in ("3.11", "3.14"))
-    assert differences(logs, older, newer) == []
+    assert differences(logs, older, NEWER) == []

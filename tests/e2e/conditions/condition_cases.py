@@ -47,7 +47,7 @@ from tests.support.e2e.small_disks import create_blob_database, write_blobs
 from tests.support.nodes.damages import change_record_with_checksum
 from tests.support.wrong_clocks import build_wrong_clock_code
 
-Case = Generator[None, Condition, None]
+Case = Generator[None, Condition]
 VIEWS = ("status", "doctor", "page", "metrics", "webhook")
 # A third repository: an encrypted directory. If the test may mount, it has a small disk, and so has node 3.
 LOCAL = "local"

@@ -221,7 +221,7 @@ def test_condition_is_shown_and_its_remedy_ends_it(
             shared_site.views = shared_site.enter_context(open_watched_site(tmp_path_factory.mktemp("site")))
         shared_site.is_spent |= case.runs_last
         run_case(shared_site.views, case)
-    except (Exception, pytest.fail.Exception):
+    except Exception, pytest.fail.Exception:
         shared_site.views = None
         shared_site.close()
         raise

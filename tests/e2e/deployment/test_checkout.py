@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 import venv
@@ -86,25 +87,23 @@ def test_git_ignores_the_keys_of_the_readme_and_the_tutorial(directory: str) -> 
     run(f"git check-ignore {directory}/certs/ca.key").check_returncode()
 
 
-def test_build_with_an_old_rust_names_the_remedy_if_no_other_can_be_downloaded(tmp_path: Path) -> None:
-    for name in ("cargo", "rustc"):
-        (tmp_path / name).write_text(f"#!/bin/sh\necho {name} 1.63.0\n")
-        (tmp_path / name).chmod(0o755)
-    process = run(
-        f"{sys.executable} -m pip install --dry-run --no-deps --no-build-isolation ./core",
-        PATH=f"{tmp_path}:{os.defpath}",
-        XDG_CACHE_HOME=str(tmp_path),
-        CONDA_FORGE_URL=(tmp_path / "missing-channel").as_uri(),
-    )
+def test_build_names_each_missing_toolchain(tmp_path: Path) -> None:
+    for name in ("bash", "uname"):
+        (tmp_path / name).symlink_to(str(shutil.which(name)))
+    (tmp_path / "python3").write_text("#!/bin/sh\necho Python 3.15.1\n")
+    (tmp_path / "python3").chmod(0o755)
+    process = run("dev/scripts/check_machine.sh", PATH=str(tmp_path), PYTHON="")
     assert process.returncode
-    assert "set CONDA_FORGE_URL to a mirror" in process.stdout
+    missing = re.findall(r"missing: (.*)", process.stdout)
+    assert missing == ["Python 3.14 (found: Python 3.15.1)", "Rust (cargo)", "a C compiler (cc)"]
 
 
 @pytest.mark.long
 @pytest.mark.timeout(1_800)
-def test_pip_installs_a_clone_without_rust(tmp_path: Path) -> None:
+def test_pip_installs_a_clone(tmp_path: Path) -> None:
     run(f"git clone . {tmp_path}/clone").check_returncode()
     venv.create(tmp_path / "venv", symlinks=True, with_pip=True)
+    path = f"{tmp_path}/venv/bin:{os.environ['PATH']}"
     for command in ("pip install ./clone", "rm -rf clone", "quiesce init shop --host 127.0.0.1 --repository backups"):
-        process = run(command, tmp_path, PATH=f"{tmp_path}/venv/bin:{os.defpath}", XDG_CONFIG_HOME=str(tmp_path))
+        process = run(command, tmp_path, PATH=path, XDG_CONFIG_HOME=str(tmp_path))
         assert process.returncode == 0, process.stdout

@@ -76,7 +76,7 @@ class Writer(threading.Thread):
         gone = self._alive[BATCH : BATCH + 5]
         values = [-number - n for n in range(len(changed))]
         fields = [{"@class": "Thing", "v": value, "w": -value} for value in values]
-        answer = self.client.database("load").write([*map(update, changed, fields), *map(delete, gone)])
+        answer = self.client.database("load").write([*map(update, changed, fields, strict=True), *map(delete, gone)])
         for rid, value in zip(changed, values, strict=True):
             self._note(rid, answer.log_index, value)
         for rid in gone:

@@ -66,7 +66,7 @@ def ignore_disconnection() -> Iterator[None]:
     """The server may close a hostile connection at any time. But a flood that cannot connect would prove nothing."""
     try:
         yield
-    except (ConnectionRefusedError, ssl.SSLCertVerificationError):
+    except ConnectionRefusedError, ssl.SSLCertVerificationError:
         raise
     except OSError:
         pass

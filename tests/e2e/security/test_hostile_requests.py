@@ -108,7 +108,7 @@ class Memory:
 
         async def sample() -> None:
             while True:
-                self._maximum = list(map(max, self._maximum, self._now()))
+                self._maximum = list(map(max, self._maximum, self._now(), strict=True))
                 await asyncio.sleep(0.05)
 
         task = asyncio.create_task(sample())

@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 import pytest
@@ -55,7 +54,6 @@ from tests.support.repository.locked import (
     wait_for_first_locks_to_expire,
 )
 
-Value = TypeVar("Value")
 Records = dict[RID, tuple[int, bytes]]
 
 LOCK_PERIOD_S = 20
@@ -183,7 +181,7 @@ class Intruder:
     def open_repository(self, name: str) -> Repository:
         return open_repository(self._site.addresses_by_name[name], key=read_key_file(self._key_file))
 
-    def write_documents(
+    def write_documents[Value](
         self, document_class: DocumentClass[Value], change: Callable[[Value], Value], new_values: Sequence[Value] = ()
     ) -> None:
         """Change all documents of a class in the database `system`, and add `new_values`."""

@@ -28,9 +28,9 @@ from tests.support.nodes.whole_node import run_node
 
 __all__ = ["cluster"]
 
-# About 5 % above the counts on Python 3.11. Later versions need no call for a comprehension.
-MAX_CALLS = {"read": 209, "read of 100 records": 405, "write": 333}
-MAX_CLIENT_CALLS = {"read": 200, "write": 207}
+# About 5 % above the counts on Python 3.14.
+MAX_CALLS = {"read": 206, "read of 100 records": 404, "write": 323}
+MAX_CLIENT_CALLS = {"read": 192, "write": 204}
 PACKAGES = {"quiesce_node", "quiesce", "quiesce_core"}
 # These functions look for events. How often they run depends on when the events arrive, and thus on the machine's load.
 POLLING_FUNCTIONS = {

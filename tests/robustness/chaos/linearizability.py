@@ -13,13 +13,12 @@ search exceeds the limit, the verdict is "undecided", which does not count as a 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import Generic
 
 from tests.robustness.chaos.history import Operation
-from tests.robustness.chaos.models import Model, S
+from tests.robustness.chaos.models import Model
 
 MAX_STEPS = 2_000_000
 
@@ -31,7 +30,7 @@ class Verdict(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Analysis(Generic[S]):
+class Analysis[S: Hashable]:
     """A verdict. If it is not `LINEARIZABLE`, `at` is the operation whose return led to it.
 
     `before` contains the states that were possible at that time. `sure` is the last earlier moment with only one
@@ -48,7 +47,7 @@ class Analysis(Generic[S]):
         return self.verdict is Verdict.LINEARIZABLE
 
 
-def check(history: Sequence[Operation], model: Model[S], *, most_steps: int = MAX_STEPS) -> Analysis[S]:
+def check[S: Hashable](history: Sequence[Operation], model: Model[S], *, most_steps: int = MAX_STEPS) -> Analysis[S]:
     """Check the history of one key."""
     search = _Search(model, most_steps, frozenset(id(one) for one in model.alike(history) if one.settled is None))
     sure: tuple[int, S, tuple[Operation, ...]] | None = None
@@ -74,7 +73,7 @@ def check(history: Sequence[Operation], model: Model[S], *, most_steps: int = MA
 
 
 @dataclass(slots=True)
-class _Search(Generic[S]):
+class _Search[S: Hashable]:
     model: Model[S]
     most_steps: int
     # These operations are indistinguishable. The first of them always takes effect first.

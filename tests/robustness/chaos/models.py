@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from tests.robustness.chaos.history import Operation
 
-S = TypeVar("S", bound=Hashable)
 
-
-class Model(Protocol[S]):
+class Model[S: Hashable](Protocol):
     """A sequential specification with hashable states."""
 
     @property

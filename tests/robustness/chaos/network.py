@@ -15,7 +15,6 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from tests.robustness.chaos.namespaces import NamespacesUnavailable, run
 
@@ -24,7 +23,6 @@ _ROUTER = "router"
 _PROBE_PORT = 9
 _PROBE_S = 0.3
 _CLONE_NEWNET = 0x40000000
-T = TypeVar("T")
 
 
 class Network:
@@ -145,7 +143,7 @@ def _probe_socket(address: str) -> socket.socket:
     return probe
 
 
-def _in_namespace(place: str, make: Callable[[], T]) -> T:
+def _in_namespace[T](place: str, make: Callable[[], T]) -> T:
     """Call `make` at a place, and return its result. A socket stays in the namespace in which it was created."""
     made: list[T] = []
 

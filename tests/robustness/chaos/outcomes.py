@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
-from typing import TypeVar
 
 from quiesce.client.retries import is_outcome_ambiguous
 from quiesce.errors import NotApplied, OutcomeUnknown, QuiesceError
-
-T = TypeVar("T")
 
 
 class DefiniteFailure(Exception):
@@ -23,7 +20,7 @@ class IndeterminateUntilNextCall(Indeterminate):
     """The operation can take effect until the next call of this client ends. The client settles it before that."""
 
 
-async def by_client(call: Awaitable[T]) -> T:
+async def by_client[T](call: Awaitable[T]) -> T:
     """Wait for a call of the client library. After NotApplied, nothing was applied.
 
     Raises:
@@ -38,7 +35,7 @@ async def by_client(call: Awaitable[T]) -> T:
         raise IndeterminateUntilNextCall(error.message()) from None
 
 
-async def by_hand(call: Awaitable[T]) -> T:
+async def by_hand[T](call: Awaitable[T]) -> T:
     """Wait for a call to one node. Raises Failed, Unknown, or the QuiesceError of a refusal."""
     try:
         return await call

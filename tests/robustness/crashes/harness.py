@@ -153,7 +153,7 @@ class CrashHarness:
         with self.cluster.backups(timeout_s=5) as backups:
             try:
                 backups.preview()
-            except (Unavailable, CoordinatorNotLeader, DeadlineExceeded):
+            except Unavailable, CoordinatorNotLeader, DeadlineExceeded:
                 return False
             except QuiesceError:
                 # It says why it would make no backup now.

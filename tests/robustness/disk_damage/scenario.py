@@ -16,7 +16,6 @@ from datetime import UTC, datetime
 from enum import StrEnum
 from pathlib import Path
 from random import Random
-from typing import TypeVar
 
 from dev.harness import archiving
 from dev.harness.cli import quiesce
@@ -53,7 +52,6 @@ from tests.robustness.disk_damage.files import (
 )
 from tests.support.e2e.replicas import read_restored_records
 
-Result = TypeVar("Result")
 STEPS_FILE = "steps.txt"
 _SHORT_SCRUB_PERIOD = "2s"
 _LONG_SCRUB_PERIOD = "7d"
@@ -412,7 +410,7 @@ class Scenario:
             raise _NotYet(f"the node is in {ServingState.Name(status.serving)}, with leader {status.leader_id}")
         return status
 
-    async def _retry(self, goal: str, attempt: Callable[[], Awaitable[Result]]) -> Result:
+    async def _retry[Result](self, goal: str, attempt: Callable[[], Awaitable[Result]]) -> Result:
         """Repeat `attempt` until it succeeds. Raises _LogLost if the victim gives up meanwhile."""
         deadline_s = time.monotonic() + PATIENCE * _TIMEOUT_S
         while True:

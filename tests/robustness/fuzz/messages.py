@@ -60,7 +60,7 @@ def _check_scan_response(data: bytes) -> None:
     try:
         index, _, counts = _TEXTS.format_scan(data)
         response = ScanResponse.FromString(data)
-    except (ValueError, DecodeError):
+    except ValueError, DecodeError:
         return
     assert (index, sum(count for _, count in counts)) == (response.index, len(response.records))
 

@@ -7,7 +7,6 @@ the results for intact files with RocksDB.
 from __future__ import annotations
 
 import contextlib
-import os
 import tempfile
 from pathlib import Path
 
@@ -46,7 +45,7 @@ SEEDS = _build_seeds()
 
 
 def check(data: bytes) -> None:
-    with os.fdopen(os.memfd_create("input"), "wb", buffering=0) as file:
+    with tempfile.TemporaryFile(buffering=0) as file:
         file.write(data)
         path = Path(f"/proc/self/fd/{file.fileno()}")
         with contextlib.suppress(NeedsRocksDb):

@@ -255,7 +255,7 @@ class SimulatedDisk(Disk):
         try:
             self.operation("write", path)
             self.take_space("write", path)
-        except (PowerLoss, DiskFailed):
+        except PowerLoss, DiskFailed:
             file.data += data[: self.rng.randint(0, len(data))]
             raise
         file.data += data

@@ -207,7 +207,7 @@ def simulate(seed: int, steps: int = STEPS, write: Callable[[str], None] | None 
         with override_limits(seed) as bounds, _in_silence():
             world = Simulator(seed, bounds, write)
             world.run(steps)
-    except (KeyboardInterrupt, SystemExit):
+    except KeyboardInterrupt, SystemExit:
         raise
     except BaseException as error:  # noqa: BLE001 - whatever ends a node unexpectedly is a finding, a Rust panic too
         import traceback

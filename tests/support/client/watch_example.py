@@ -11,7 +11,7 @@ from dev.harness.paths import ROOT
 from quiesce import RID, Record
 from quiesce.records.changes import WatchToken
 
-Follow = Callable[[Any], Generator[tuple[dict[RID, Record], WatchToken], None, None]]
+Follow = Callable[[Any], Generator[tuple[dict[RID, Record], WatchToken]]]
 
 
 def load_watch_example() -> Follow:

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import cached_property, partial
 from pathlib import Path
 from random import Random
-from typing import Any, NamedTuple, Protocol, Self, TypeVar
+from typing import Any, NamedTuple, Protocol, Self
 
 from quiesce import Client
 from quiesce.internal.v1.peer_pb2 import Command, Outcome
@@ -33,7 +33,6 @@ from tests.support.virtual_time import JumpingLoop
 CLUSTER_ID = "c1"
 # A busy machine must not cause a retry.
 _TIMEOUT_S = 120.0
-Result = TypeVar("Result")
 
 
 class AnyCluster(Protocol):
@@ -127,7 +126,7 @@ class InProcessCluster(Faults):
         """One client for a test that has one event loop. The end of the loop ends its tasks."""
         return self.connect()
 
-    def run_with_client(self, work: Callable[[DaemonClient], Awaitable[Result]]) -> Result:
+    def run_with_client[Result](self, work: Callable[[DaemonClient], Awaitable[Result]]) -> Result:
         """Run asynchronous work for a synchronous test, in virtual time."""
 
         async def run() -> Result:

@@ -59,7 +59,8 @@ class Services:
         self.admission = AdmissionController(_HOST)
         server: Any = self
         calls = self.admission.create_pool("calls", OPEN_CALLS)
-        self.grpc = Intake(server, ServerPools(self.admission), calls, **{"authorizer": None, **options}).as_server
+        options.setdefault("authorizer", None)
+        self.grpc = Intake(server, ServerPools(self.admission), calls, **options).as_server
 
     def add_generic_rpc_handlers(self, handlers: Iterable[Any]) -> None:
         self._handlers += handlers

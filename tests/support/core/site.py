@@ -75,7 +75,7 @@ class BackedUpDatabase(SqlDatabase):
         # Called before each write of a recovery, and after it.
         self.before_write: Callable[[], object] = lambda: None
         self.after_write: Callable[[], object] = lambda: None
-        self.cluster.hooks = {"write": lambda *_: self.before_write(), "write_answer": lambda _: self.after_write()}
+        self.cluster.hooks = {"write": lambda *_: self.before_write(), "write_answer": lambda *_: self.after_write()}
         # What the last recovery has done.
         self.attempt = RecordingAttempt()
         self.changes: list[PlannedRecord] = []

@@ -165,7 +165,7 @@ class Connection:
                 (size,) = struct.unpack("!I", b"\0" + head[:3])
                 kind, flags, stream = struct.unpack("!BBI", head[3:])
                 self._take(kind, flags, stream, await self._reader.readexactly(size))
-        except (asyncio.IncompleteReadError, OSError):
+        except asyncio.IncompleteReadError, OSError:
             self.closed = True
             self._changed.set()
 

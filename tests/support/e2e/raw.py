@@ -6,7 +6,7 @@ import contextlib
 import functools
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
-from typing import Any, Self, TypeVar, cast
+from typing import Any, Self, cast
 
 import grpc
 
@@ -18,9 +18,6 @@ from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.rpc.credentials import Metadata, build_auth_metadata
 from quiesce.v1 import databases_pb2_grpc, node_pb2, node_pb2_grpc, records_pb2_grpc
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
-
-T = TypeVar("T")
-
 
 _KINDS = ("unary_unary", "unary_stream", "stream_unary", "stream_stream")
 
@@ -137,7 +134,7 @@ async def wait_until_all_serve(nodes: Mapping[int, RawNode]) -> None:
     await async_until(find_common_leader, 60, "all nodes name the same leader")
 
 
-async def typed(call: Awaitable[T]) -> T:
+async def typed[T](call: Awaitable[T]) -> T:
     """Await a call; its failure is raised as the typed error that it carried."""
     try:
         return await call

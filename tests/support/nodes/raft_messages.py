@@ -96,7 +96,7 @@ def generate_message(rng: random.Random, one: RaftCore, sender: int, to: int) ->
     for offset in range(rng.choice([0, 0, 1, 3])):
         at = index + 1 + offset if rng.random() < 0.8 else value()
         kind = rng.choice([0, 0, 0, 2, 7])
-        header = b"".join(map(encode_number_field, (1, 2, 3), (kind, rng.choice([term, value()]), at)))
+        header = b"".join(map(encode_number_field, (1, 2, 3), (kind, rng.choice([term, value()]), at), strict=True))
         parts.append(encode_bytes_field(7, header + encode_bytes_field(4, b"q")))
     parts.extend(encode_number_field(field, value()) for field in (10, 11, 13, 15) if rng.random() < 0.3)
     if rng.random() < 0.2:

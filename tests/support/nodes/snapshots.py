@@ -236,7 +236,8 @@ def compute_verified_content_id(store: MemoryStore, names: tuple[str, ...] = (),
 
 def build_worker_task(checkpoint: Path, repository: Path, **fields: Any) -> CheckpointTask[TakeSnapshotRequest]:
     """Return the task for a snapshot of `make_checkpoint`. `fields` are those of the request."""
-    request = TakeSnapshotRequest(**{"snapshot_id": "s1", "repository": str(repository)} | fields)
+    defaults: dict[str, Any] = {"snapshot_id": "s1", "repository": str(repository)}
+    request = TakeSnapshotRequest(**defaults | fields)
     return CheckpointTask(
         request, checkpoint, ManifestPosition(3, 1000, 5, 7), node_id=2, cluster_id="c1", software="test"
     )

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, replace
 from itertools import islice, takewhile
 from pathlib import Path
-from typing import Any, TypeVar, assert_never, cast
+from typing import Any, assert_never, cast
 
 import click
 
@@ -95,8 +95,6 @@ from quiesce_cli.terminal.options import find_credentials, get_long_timeout_s
 from quiesce_cli.terminal.output import Output
 from quiesce_cli.terminal.source.files import open_user_file
 from quiesce_cli.terminal.source.point import Source
-
-Result = TypeVar("Result")
 
 # Maximum number of rows in one table. A longer result is split into several tables.
 _MAX_TABLE_ROWS = 1_000
@@ -313,7 +311,7 @@ class Interpreter:
             case DropDatabase(dropped):
                 self._drop_database(dropped)
 
-    def _switch_cluster_and_call(self, database: DatabaseAddress, action: Callable[[Client], Result]) -> Result:
+    def _switch_cluster_and_call[Result](self, database: DatabaseAddress, action: Callable[[Client], Result]) -> Result:
         """Call `action` with a client for the database's cluster. If the address specifies a cluster, switch to it."""
         if database.cluster:
             return self._session.switch_cluster(database.cluster, action)

@@ -8,7 +8,6 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
 
 from quiesce.client import Client
 from quiesce.errors import NoDatabaseChosen, SnapshotReadOnly, StatementNotSupported
@@ -22,8 +21,6 @@ from quiesce.sql.rows import RecordRow, SqlRow
 from quiesce.sql.scripts import ScriptSession
 from quiesce_cli.terminal.options import find_credentials, get_long_timeout_s
 from quiesce_cli.terminal.source.point import Source
-
-Result = TypeVar("Result")
 
 
 @dataclass(slots=True)
@@ -115,7 +112,7 @@ class ConsoleSession:
         self.record = None
         self._script = None
 
-    def switch_cluster(self, cluster: str, action: Callable[[Client], Result]) -> Result:
+    def switch_cluster[Result](self, cluster: str, action: Callable[[Client], Result]) -> Result:
         """Call `action` with a client for another cluster, then switch to that cluster with no database open.
 
         If `action` fails, the session does not change.

@@ -10,11 +10,10 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from quiesce_coordinator.health.conditions import Severity
 
-Subject = TypeVar("Subject")
 # A check takes this long only if a file system hangs.
 CHECK_TIMEOUT_S = 15.0
 
@@ -59,7 +58,7 @@ class Diagnosis:
     subject: str = ""
 
 
-def run_checks(checks: Sequence[DoctorCheck], subject: Subject) -> Iterator[Diagnosis]:
+def run_checks[Subject](checks: Sequence[DoctorCheck], subject: Subject) -> Iterator[Diagnosis]:
     """Run each check on `subject`. Yield a diagnosis for each problem, and an OK line for each check that passes."""
     for check in checks:
         problems = _run_check_with_timeout(check, subject)

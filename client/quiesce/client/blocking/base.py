@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from datetime import datetime
-from typing import TYPE_CHECKING, Generic, Protocol, Self, TypeVar
+from typing import TYPE_CHECKING, Protocol, Self
 
 from quiesce import models
 from quiesce.client.coordinator.jobs import AsyncJobHandle
@@ -38,12 +38,7 @@ class _AsyncClosable(Protocol):
     async def close(self) -> None: ...
 
 
-AsyncClientT_co = TypeVar("AsyncClientT_co", covariant=True)
-ClosableT = TypeVar("ClosableT", bound=_AsyncClosable)
-Result = TypeVar("Result")
-
-
-class Blocking(Generic[AsyncClientT_co]):
+class Blocking[AsyncClientT_co]:
     """The base class of all blocking clients. It holds the asynchronous client and the thread that runs its loop."""
 
     def __init__(self, loop: LoopThread, async_client: AsyncClientT_co) -> None:
@@ -51,7 +46,7 @@ class Blocking(Generic[AsyncClientT_co]):
         self._async_client = async_client
 
 
-class BlockingClient(Blocking[ClosableT]):
+class BlockingClient[ClosableT: _AsyncClosable](Blocking[ClosableT]):
     """A blocking client that owns its event loop and stops it on `close`. It can be used as a context manager."""
 
     def __init__(self, async_client: ClosableT) -> None:
@@ -140,7 +135,9 @@ class DatabaseBase(Blocking[AsyncDatabase]):
 
         return Transaction(self._raw, self._thread, self.name)
 
-    def run_transaction(self, function: Callable[[Transaction], Result], *, timeout: Duration | None = None) -> Result:
+    def run_transaction[Result](
+        self, function: Callable[[Transaction], Result], *, timeout: Duration | None = None
+    ) -> Result:
         """Call a function in a transaction and commit it, retrying if it conflicts with another transaction."""
         from quiesce.client.sql.transactions import run_transaction
 

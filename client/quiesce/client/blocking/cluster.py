@@ -15,7 +15,6 @@ from quiesce.client import schema
 from quiesce.client.access import AsyncAuditLog, AsyncUsers
 from quiesce.client.admin import AsyncAdmin
 from quiesce.client.blocking import base
-from quiesce.client.blocking.base import Result
 from quiesce.client.client import AsyncClient
 from quiesce.client.record_change import ChangeFunction
 from quiesce.client.results import GetResult, LookupResult, Scan, WriteResult
@@ -416,9 +415,7 @@ class Database(base.DatabaseBase):
         """
         return super().change(rid, function, timeout=timeout)
 
-    def watch(
-        self, *, after: WatchToken | str | None = None, progress: bool = False
-    ) -> Generator[WatchEvent, None, None]:
+    def watch(self, *, after: WatchToken | str | None = None, progress: bool = False) -> Generator[WatchEvent]:
         """Yield the database's committed transactions in order, without gaps or duplicates.
 
         The change log must be enabled. If a node fails, the watch continues on another node. To follow a database from
@@ -543,7 +540,9 @@ class Database(base.DatabaseBase):
         """
         return super().transaction()
 
-    def run_transaction(self, function: Callable[[Transaction], Result], *, timeout: Duration | None = None) -> Result:
+    def run_transaction[Result](
+        self, function: Callable[[Transaction], Result], *, timeout: Duration | None = None
+    ) -> Result:
         """Call a function in a transaction and commit it, retrying if it conflicts with another transaction.
 
         The function may run several times, so it should have no side effects outside the transaction. It is retried if
@@ -1419,7 +1418,7 @@ class RawClient(base.RawClientBase):
             self._async_client.get(database, ids, stale=stale, min_index=min_index, timeout_s=timeout_s)
         )
 
-    def watch(self, database: str, *, after: str | None = None) -> Generator[RawWatchEvent, None, None]:
+    def watch(self, database: str, *, after: str | None = None) -> Generator[RawWatchEvent]:
         """Watch a database without decoding the changed records. Progress events are always included."""
         return self._thread.iterate(self._async_client.watch(database, after=after))
 
@@ -1435,7 +1434,7 @@ class RawClient(base.RawClientBase):
         limit: int = 0,
         resume: bool = False,
         timeout_s: float | None = None,
-    ) -> Generator[bytes, None, None]:
+    ) -> Generator[bytes]:
         """Stream a scan as serialized ScanResponse batches. See `AsyncDatabase.scan` for the arguments.
 
         This lets Quiesce's own tools process whole batches without creating an object for each record.
@@ -1456,7 +1455,7 @@ class RawClient(base.RawClientBase):
 
     def scan_index(
         self, database: str, index_name: str, *, stale: bool = False, min_index: int = 0, timeout_s: float | None = None
-    ) -> Generator[ScanIndexResponse, None, None]:
+    ) -> Generator[ScanIndexResponse]:
         """Stream the entries of an index in batches, ordered by key, as of one log index."""
         return self._thread.iterate(
             self._async_client.scan_index(database, index_name, stale=stale, min_index=min_index, timeout_s=timeout_s)

@@ -146,7 +146,7 @@ class JobHandle(base.JobHandleBase):
         """
         return self._thread.run(self._async_client.wait(timeout))
 
-    def watch(self) -> Generator[models.JobProgress, None, None]:
+    def watch(self) -> Generator[models.JobProgress]:
         """Yield progress updates until the job finishes. The last update contains the finished job.
 
         Leaving the loop does not stop the job.
@@ -200,7 +200,7 @@ class JobHandle(base.JobHandleBase):
 class Backups(base.Blocking[AsyncBackups]):
     """Starts and monitors backups. Available as `AsyncCoordinator.backups`."""
 
-    def watch(self, job_id: str) -> Generator[models.JobProgress, None, None]:
+    def watch(self, job_id: str) -> Generator[models.JobProgress]:
         """Yield progress updates until a job finishes, even if another coordinator takes it over.
 
         Args:
@@ -1218,7 +1218,7 @@ class Standby(base.Blocking[AsyncStandby]):
 class Drills(base.Blocking[AsyncDrills]):
     """Starts and monitors restore drills. Available as `AsyncCoordinator.drills`."""
 
-    def watch(self, job_id: str) -> Generator[models.JobProgress, None, None]:
+    def watch(self, job_id: str) -> Generator[models.JobProgress]:
         """Yield progress updates until a job finishes, even if another coordinator takes it over.
 
         Args:
@@ -1334,7 +1334,7 @@ class Drills(base.Blocking[AsyncDrills]):
 class Recoveries(base.Blocking[AsyncRecoveries]):
     """Runs recoveries through a coordinator, so the caller needs neither bucket credentials nor the repository key."""
 
-    def watch(self, job_id: str) -> Generator[models.JobProgress, None, None]:
+    def watch(self, job_id: str) -> Generator[models.JobProgress]:
         """Yield progress updates until a job finishes, even if another coordinator takes it over.
 
         Args:
@@ -1556,7 +1556,7 @@ class Recoveries(base.Blocking[AsyncRecoveries]):
             ),
         )
 
-    def upload(self, path: str | Path, *, passphrase: str = "") -> Generator[models.UploadResponse, None, None]:
+    def upload(self, path: str | Path, *, passphrase: str = "") -> Generator[models.UploadResponse]:
         """Upload a snapshot file to the coordinator, to recover from it with `run`.
 
         Once you have the `upload_id`, keep the iterator open without advancing it until `run` has started the job.

@@ -14,7 +14,9 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from dataclasses import replace
 from pathlib import Path
 from random import Random
-from typing import Any, BinaryIO, TypeVar
+from typing import Any, BinaryIO
+
+from google.protobuf.message import Message
 
 from quiesce import clocks
 from quiesce.client.connections import ConnectionPool, build_selector
@@ -37,10 +39,9 @@ from quiesce.errors import (
 from quiesce.limits import WINDOW_BYTES
 from quiesce.rpc.conversion import Model
 from quiesce.rpc.credentials import Credentials
-from quiesce.rpc.method import SILENCE_KEY, ResponseT, RpcCall
+from quiesce.rpc.method import SILENCE_KEY, RpcCall
 from quiesce.text import format_duration
 
-ModelT = TypeVar("ModelT", bound=Model[Any])
 _log = logging.getLogger(__name__)
 
 _CHUNK_BYTES = 1 << 20
@@ -82,9 +83,9 @@ class CoordinatorDispatcher:
         self._address = addresses[0]
         self._has_connected = False
 
-    async def send(
+    async def send[ResponseT: Message](
         self, call: RpcCall[ResponseT], deadline_s: float | None = None, on_keepalive: Callable[[], None] = lambda: None
-    ) -> AsyncGenerator[ResponseT, None]:
+    ) -> AsyncGenerator[ResponseT]:
         """Send a call to the leading coordinator and yield its responses.
 
         While the coordinator is down, overloaded or not the leader, the call is retried, so that another one can take
@@ -154,9 +155,9 @@ class CoordinatorDispatcher:
             await attempts.back_off()
             attempts.check_remaining_s(clocks.monotonic())
 
-    async def _send_once(
+    async def _send_once[ResponseT: Message](
         self, address: str, call: RpcCall[ResponseT], attempts: RetryState, on_keepalive: Callable[[], None]
-    ) -> AsyncGenerator[ResponseT, None]:
+    ) -> AsyncGenerator[ResponseT]:
         select_method = build_selector(call)
         if not call.method.is_stream:
             yield await self._watchdog.call(address, attempts, select_method, call.request, metadata=call.metadata)
@@ -216,21 +217,21 @@ class ServiceClient:
     def __init__(self, dispatcher: CoordinatorDispatcher) -> None:
         self._dispatcher = dispatcher
 
-    async def _call(self, call: RpcCall[ResponseT]) -> ResponseT:
+    async def _call[ResponseT: Message](self, call: RpcCall[ResponseT]) -> ResponseT:
         """Send a unary call and return its response."""
         [response] = [response async for response in self._dispatcher.send(call)]
         return response
 
-    def _stream(self, call: RpcCall[ResponseT]) -> AsyncGenerator[ResponseT, None]:
+    def _stream[ResponseT: Message](self, call: RpcCall[ResponseT]) -> AsyncGenerator[ResponseT]:
         return self._dispatcher.send(call)
 
-    async def _stream_result(self, call: RpcCall[ResponseT]) -> ResponseT:
+    async def _stream_result[ResponseT: Message](self, call: RpcCall[ResponseT]) -> ResponseT:
         """Send a call whose stream has keepalives and one result, and return the result, however long that takes."""
         results = [response async for response in self._stream(call)]
         # A result in which no field is set was taken for a keepalive.
         return results[0] if results else call.method.response_class()
 
-    async def _upload(self, path: str | Path, call: RpcCall[Any]) -> AsyncGenerator[Any, None]:
+    async def _upload(self, path: str | Path, call: RpcCall[Any]) -> AsyncGenerator[Any]:
         """Upload a file, with `call.request` as the header message, and yield the responses."""
         with _open_for_upload(Path(path)) as file:
             upload = FileUpload(file, call.request)
@@ -292,7 +293,9 @@ def _open_for_upload(path: Path) -> BinaryIO:
         raise FileUnusable(file=path, detail=error.strerror or error) from error
 
 
-async def stream_models(stream: AsyncGenerator[Any, None], model_class: type[ModelT]) -> AsyncGenerator[ModelT, None]:
+async def stream_models[ModelT: Model[Any]](
+    stream: AsyncGenerator[Any], model_class: type[ModelT]
+) -> AsyncGenerator[ModelT]:
     """Convert each message of a stream to its model. Closing this generator also closes the call."""
     async with contextlib.aclosing(stream):
         async for message in stream:

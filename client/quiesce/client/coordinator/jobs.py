@@ -39,14 +39,14 @@ class AsyncJobHandle:
         self,
         client: AsyncJobClient,
         first: models.JobProgress,
-        stream: AsyncGenerator[models.JobProgress, None],
-        reattach: Callable[[str], AsyncGenerator[models.JobProgress, None]],
+        stream: AsyncGenerator[models.JobProgress],
+        reattach: Callable[[str], AsyncGenerator[models.JobProgress]],
     ) -> None:
         self.id = first.job_id
         self._client = client
         self._first = first
         # The remaining responses of the call that started the job. The first watcher reads them, so it sees every step.
-        self._stream: AsyncGenerator[models.JobProgress, None] | None = stream
+        self._stream: AsyncGenerator[models.JobProgress] | None = stream
         self._stream_loop = asyncio.get_running_loop()
         self._reattach = reattach
 
@@ -160,7 +160,7 @@ class AsyncJobClient(ServiceClient):
 
     _kind: JobKind.ValueType
 
-    def watch(self, job_id: str) -> AsyncGenerator[models.JobProgress, None]:
+    def watch(self, job_id: str) -> AsyncGenerator[models.JobProgress]:
         """Yield progress updates until a job finishes, even if another coordinator takes it over.
 
         Args:
@@ -244,13 +244,13 @@ class AsyncJobClient(ServiceClient):
         # The coordinator sends the first message after the cluster has recorded the job.
         return AsyncJobHandle(self, await anext(stream), stream, self._reattach)
 
-    def _reattach(self, job_id: str) -> AsyncGenerator[models.JobProgress, None]:
+    def _reattach(self, job_id: str) -> AsyncGenerator[models.JobProgress]:
         """Like `watch`, for a job that is known to have started."""
         return self._follow_job(rpc.Jobs.Watch(kind=self._kind, job_id=job_id), running_job_id=job_id)
 
     async def _follow_job(
         self, call: RpcCall[JobProgress], running_job_id: str = ""
-    ) -> AsyncGenerator[models.JobProgress, None]:
+    ) -> AsyncGenerator[models.JobProgress]:
         """Send a call that starts or watches a job, and yield the job's progress.
 
         A job outlives the stream that reports on it. So if the stream breaks with a transient error while the job is

@@ -211,7 +211,7 @@ class AsyncRecoveries(AsyncJobClient):
             call.idempotency = Idempotency.READ_ONLY
         return await super()._start_job(call)
 
-    def upload(self, path: str | Path, *, passphrase: str = "") -> AsyncGenerator[models.UploadResponse, None]:
+    def upload(self, path: str | Path, *, passphrase: str = "") -> AsyncGenerator[models.UploadResponse]:
         """Upload a snapshot file to the coordinator, to recover from it with `run`.
 
         Once you have the `upload_id`, keep the iterator open without advancing it until `run` has started the job.

@@ -14,6 +14,8 @@ from datetime import datetime
 from itertools import islice
 from typing import TYPE_CHECKING
 
+from google.protobuf.message import Message
+
 from quiesce import models
 from quiesce.client.calls import fetch_pages
 from quiesce.client.coordinator.calls import ServiceClient
@@ -24,7 +26,7 @@ from quiesce.records.arguments import SqlParameters
 from quiesce.records.point_database import PageSummary
 from quiesce.records.recovery_target import to_period_fields, to_target
 from quiesce.rpc import methods_pb2 as rpc
-from quiesce.rpc.method import ResponseT, RpcCall
+from quiesce.rpc.method import RpcCall
 from quiesce.v1 import records_pb2
 from quiesce.v1 import snapshot_records_pb2 as messages
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
@@ -235,9 +237,7 @@ class AsyncServedDatabase:
         self._client = client
         self._repository = repository
 
-    async def query(
-        self, statement: str | Select, parameters: SqlParameters | None = None
-    ) -> AsyncGenerator[Row, None]:
+    async def query(self, statement: str | Select, parameters: SqlParameters | None = None) -> AsyncGenerator[Row]:
         """Run a SELECT, like `AsyncDatabase.query`. Snapshots have no indexes, so a WHERE clause scans the class.
 
         Args:
@@ -264,7 +264,7 @@ class AsyncServedDatabase:
             async for row in rows:
                 yield row
 
-    async def _call(self, call: RpcCall[ResponseT]) -> ResponseT:
+    async def _call[ResponseT: Message](self, call: RpcCall[ResponseT]) -> ResponseT:
         """Fill in the request fields that identify this database and recovery point, and send the call."""
         request = call.request
         request.repository = self._repository
@@ -397,5 +397,5 @@ class ServedDatabase:
             if received_count >= response.total:
                 return
 
-    def _call(self, call: RpcCall[ResponseT]) -> ResponseT:
+    def _call[ResponseT: Message](self, call: RpcCall[ResponseT]) -> ResponseT:
         return self._loop.run(self._database._call(call))  # noqa: SLF001  internal to this library

@@ -6,14 +6,16 @@ import builtins
 import contextlib
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from datetime import datetime
+from typing import Any
 
 from quiesce import models
 from quiesce.client.calls import fetch_pages
-from quiesce.client.coordinator.calls import ModelT, ServiceClient, stream_models
+from quiesce.client.coordinator.calls import ServiceClient, stream_models
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import arguments
 from quiesce.records.recovery_target import to_target
 from quiesce.rpc import methods_pb2 as rpc
+from quiesce.rpc.conversion import Model
 from quiesce.v1 import snapshots_pb2
 from quiesce.v1.node_pb2 import Member, RestoreExclusions, RestorePlan
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
@@ -466,7 +468,9 @@ class AsyncSnapshots(ServiceClient):
         return models.RepositoryStatus.from_proto(await self._call(call))
 
 
-async def _read_to_end(stream: AsyncGenerator[ModelT, None], on_progress: Callable[[ModelT], object] | None) -> ModelT:
+async def _read_to_end[ModelT: Model[Any]](
+    stream: AsyncGenerator[ModelT], on_progress: Callable[[ModelT], object] | None
+) -> ModelT:
     """Pass each progress update to `on_progress`, and return the last update."""
     async with contextlib.aclosing(stream):
         async for response in stream:

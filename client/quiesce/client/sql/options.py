@@ -5,14 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from quiesce import clocks
 from quiesce.client.retries import MIN_ATTEMPT_S
 from quiesce.errors import StatementTimeout
 from quiesce.records import arguments
-
-Result = TypeVar("Result")
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +37,7 @@ class StatementOptions:
             raise StatementTimeout(seconds=self.timeout_s)
         return remaining_s
 
-    async def run_before_deadline(self, read: Callable[[], Awaitable[Result]]) -> Result:
+    async def run_before_deadline[Result](self, read: Callable[[], Awaitable[Result]]) -> Result:
         """Return the result of a read, or cancel it at the deadline and raise StatementTimeout."""
         try:
             async with asyncio.timeout(self.check_remaining_s()):

@@ -130,7 +130,7 @@ class AsyncQuery:
             return None
         return list(map(convert_row, lookup.compute_rows(batches)))
 
-    def run_in_thread(self) -> AsyncGenerator[Row, None]:
+    def run_in_thread(self) -> AsyncGenerator[Row]:
         """Run the remaining steps in a worker thread, and yield the rows."""
         thread = StatementThread()
 

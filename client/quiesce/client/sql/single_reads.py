@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, NamedTuple, NoReturn, TypeAlias
+from typing import Any, NamedTuple, NoReturn
 
 from quiesce.client.connections import Connection
 from quiesce.errors import QuiesceError
@@ -24,7 +24,7 @@ from quiesce.v1.databases_pb2 import Database
 from quiesce.v1.records_pb2 import GetRequest, LookupRequest, ReadRangesRequest
 
 # Sends a request to any serving node, with the method that its first argument selects, and returns the response.
-Send: TypeAlias = Callable[[Any, Any], Awaitable[Any]]
+type Send = Callable[[Any, Any], Awaitable[Any]]
 # Rows are buffered until the query finishes, because a second read would force it to restart with a view.
 _MAX_ROWS = 1_000
 _MAX_ROW_BYTES = 4 << 20

@@ -17,10 +17,10 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iter
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import is_dataclass
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 from quiesce import clocks
-from quiesce.client.connections import Connection, Request, Response
+from quiesce.client.connections import Connection
 from quiesce.client.lifecycle import process
 from quiesce.client.results import WriteResult
 from quiesce.client.sql.options import DEFAULT_OPTIONS, StatementOptions
@@ -55,13 +55,12 @@ _RANGE_REQUEST_BYTES = 512 << 10
 # The worker thread delivers rows in batches. A batch is complete after _STEP_ROWS rows or _STEP_S seconds.
 _STEP_ROWS = 250
 _STEP_S = 0.01
-Result = TypeVar("Result")
 
 
 class CoroutineRunner(Protocol):
     """Lets another thread run coroutines in a client's event loop."""
 
-    def run(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
+    def run[Result](self, coroutine: Coroutine[Any, Any, Result]) -> Result:
         """Run a coroutine in the loop, and wait for its result."""
 
     def start(self, coroutine: Coroutine[Any, Any, object]) -> None:
@@ -162,7 +161,7 @@ class StatementThread:
         # Whether the statement has sent a write or a schema change, regardless of the outcome.
         self.has_sent_change = False
 
-    async def run_statement(self, execute: Callable[[], Result]) -> Result:
+    async def run_statement[Result](self, execute: Callable[[], Result]) -> Result:
         """Run a whole statement, and return its result."""
         try:
             return await self._run_in_thread(execute)
@@ -170,7 +169,7 @@ class StatementThread:
             if not self._is_shared_pool:
                 self._executor.shutdown(wait=False)
 
-    async def stream_rows(self, execute: Callable[[], Generator[Result]]) -> AsyncGenerator[Result, None]:
+    async def stream_rows[Result](self, execute: Callable[[], Generator[Result]]) -> AsyncGenerator[Result]:
         """Run the generator that `execute` returns in the worker thread, a batch at a time, and yield its rows."""
         try:
             rows = await self._run_in_thread(execute)
@@ -204,11 +203,11 @@ class StatementThread:
 
         asyncio.wrap_future(self._last_step).add_done_callback(on_step_done)
 
-    def _submit_step(self, function: Callable[[], Result]) -> asyncio.Future[Result]:
+    def _submit_step[Result](self, function: Callable[[], Result]) -> asyncio.Future[Result]:
         self._last_step = self._executor.submit(contextvars.copy_context().run, function)
         return asyncio.wrap_future(self._last_step)
 
-    async def _run_in_thread(self, function: Callable[[], Result]) -> Result:
+    async def _run_in_thread[Result](self, function: Callable[[], Result]) -> Result:
         """Run a step in the thread. If this call is cancelled, the read that the thread waits for is cancelled too."""
         try:
             return await self._submit_step(lambda: self._run_step(function))
@@ -243,8 +242,7 @@ class StatementThread:
         """
         with self._lock:
             if self._thread_id is not None:
-                # The exception arrives before `_run_step` returns, because that method needs the lock. It is never
-                # cleared, because that makes Python 3.11 loop forever in any thread with a profiler or debugger.
+                # The exception arrives before `_run_step` returns, because that method needs the lock.
                 ctypes.pythonapi.PyThreadState_SetAsyncExc(
                     ctypes.c_ulong(self._thread_id), ctypes.py_object(asyncio.CancelledError)
                 )
@@ -252,7 +250,7 @@ class StatementThread:
 
     # --- called by the thread
 
-    def _run_step(self, function: Callable[[], Result]) -> Result:
+    def _run_step[Result](self, function: Callable[[], Result]) -> Result:
         self._thread_id = threading.get_ident()
         try:
             return function()
@@ -260,7 +258,7 @@ class StatementThread:
             with self._lock:
                 self._thread_id = None
 
-    def run(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
+    def run[Result](self, coroutine: Coroutine[Any, Any, Result]) -> Result:
         """Run a coroutine in the client's event loop, and wait for its result."""
         with self._lock:
             if self._cancelled:
@@ -282,7 +280,7 @@ class StatementThread:
             asyncio.run_coroutine_threadsafe(coroutine, self._loop)
 
 
-def _fetch_row_batch(rows: Iterator[Result]) -> list[Result]:
+def _fetch_row_batch[Result](rows: Iterator[Result]) -> list[Result]:
     batch = []
     deadline_s = clocks.monotonic() + _STEP_S
     for row in rows:
@@ -374,7 +372,7 @@ class ClientDatabase:
             self._client.alter_schema(self._name, changes, timeout_s=self._options.check_remaining_s())
         )
 
-    def _send_change(self, call: Coroutine[Any, Any, Result]) -> Result:
+    def _send_change[Result](self, call: Coroutine[Any, Any, Result]) -> Result:
         if isinstance(self._loop, StatementThread):
             self._loop.has_sent_change = True
         try:
@@ -468,7 +466,7 @@ class ClientView(DatabaseView):
         for response in self._iterate_responses(lambda node: node.records.ScanIndex, request):
             yield [(entry.key, RID.from_proto(entry.id)) for entry in response.entries]
 
-    def _iterate_responses(
+    def _iterate_responses[Request, Response](
         self, select_method: Callable[[Connection], UnaryStreamMultiCallable[Request, Response]], request: Request
     ) -> Iterator[Response]:
         responses = self._view.call_stream(select_method, request)

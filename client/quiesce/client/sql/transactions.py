@@ -13,7 +13,7 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
-from typing import Any, Self, TypeVar, cast
+from typing import Any, Self, cast
 
 from quiesce import clocks
 from quiesce.client.results import WrittenRecord
@@ -38,8 +38,6 @@ from quiesce.sql.scripts import ScriptSession
 from quiesce.sql.syntax import Begin, Commit, Let, Select
 from quiesce.sql.writes.upserts import KeyConflicts
 from quiesce.v1.records_pb2 import Operation
-
-Result = TypeVar("Result")
 
 
 class Transaction:
@@ -286,9 +284,7 @@ class AsyncTransaction:
         finally:
             self._close()
 
-    async def query(
-        self, statement: str | Select, parameters: SqlParameters | None = None
-    ) -> AsyncGenerator[Row, None]:
+    async def query(self, statement: str | Select, parameters: SqlParameters | None = None) -> AsyncGenerator[Row]:
         """Run a SELECT that sees this transaction's uncommitted changes.
 
         Args:
@@ -425,7 +421,7 @@ class AsyncTransaction:
         """
         return self._transaction.get_final_id(rid)
 
-    async def _run_in_thread(self, function: Callable[[], Result]) -> Result:
+    async def _run_in_thread[Result](self, function: Callable[[], Result]) -> Result:
         if self._closed:
             raise InvalidTransaction(
                 detail="the transaction has ended, because its `async with` block exited or a call was cancelled"
@@ -444,7 +440,7 @@ class AsyncTransaction:
             self._pool.shutdown(wait=False)
 
 
-def run_transaction(
+def run_transaction[Result](
     begin: Callable[[], Transaction], function: Callable[[Transaction], Result], timeout_s: float
 ) -> Result:
     """Run a function in new transactions until one commits, as described in `Database.run_transaction`."""
@@ -465,7 +461,7 @@ def run_transaction(
             return cast("Result", _insert_final_ids(result, transaction, set()))
 
 
-async def run_async_transaction(
+async def run_async_transaction[Result](
     begin: Callable[[], AsyncTransaction], function: Callable[[AsyncTransaction], Awaitable[Result]], timeout_s: float
 ) -> Result:
     """Run a coroutine function in new transactions until one commits."""

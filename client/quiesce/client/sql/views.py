@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from quiesce import clocks
 from quiesce.client.calls import CallDispatcher
-from quiesce.client.connections import Connection, Request, Response, build_selector
+from quiesce.client.connections import Connection, build_selector
 from quiesce.client.discovery import PROBES_PER_PROXY
 from quiesce.client.retries import RetryState, is_outcome_ambiguous
 from quiesce.client.sql.options import StatementOptions
@@ -34,7 +34,7 @@ class _PinnedRoute:
         # A weak reference, because a traceback must not keep gRPC objects alive (see `ConnectionPool`).
         self._connection = weakref.ref(connection)
 
-    def pin(self, select_method: Callable[[Connection], Any]) -> Callable[[Connection], Any]:
+    def pin[Method](self, select_method: Callable[[Connection], Method]) -> Callable[[Connection], Method]:
         """Make a call use the connection that opened the view."""
         return lambda newest: select_method(self._connection() or newest)
 
@@ -71,7 +71,7 @@ class NodeView:
         calls: CallDispatcher,
         cluster_id: str,
         route: _PinnedRoute,
-        open_stream: AsyncGenerator[records_pb2.OpenViewResponse, None],
+        open_stream: AsyncGenerator[records_pb2.OpenViewResponse],
         response: records_pb2.OpenViewResponse,
         options: StatementOptions,
     ) -> None:
@@ -91,7 +91,7 @@ class NodeView:
         """Release the view on the node."""
         await self._open_stream.aclose()
 
-    async def call_unary(
+    async def call_unary[Request, Response](
         self, select_method: Callable[[Connection], UnaryUnaryMultiCallable[Request, Response]], request: Request
     ) -> Response:
         """Send a read request to this view. It is retried only if the node is overloaded."""
@@ -106,9 +106,9 @@ class NodeView:
             except QuiesceError as error:
                 raise await self._handle_read_error(attempts, error) from None
 
-    async def call_stream(
+    async def call_stream[Request, Response](
         self, select_method: Callable[[Connection], UnaryStreamMultiCallable[Request, Response]], request: Request
-    ) -> AsyncGenerator[Response, None]:
+    ) -> AsyncGenerator[Response]:
         """Send a streaming read to this view and yield its responses, subject to the statement's deadline.
 
         Failures are not retried on other nodes, because the view exists only on this node.
@@ -140,7 +140,7 @@ class NodeView:
         finally:
             await responses.aclose()
 
-    async def _send_unary(
+    async def _send_unary[Request, Response](
         self,
         select_method: Callable[[Connection], UnaryUnaryMultiCallable[Request, Response]],
         request: Request,

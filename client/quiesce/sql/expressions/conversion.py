@@ -15,7 +15,7 @@ from datetime import UTC, date, datetime, tzinfo
 from decimal import Decimal
 from enum import StrEnum
 from itertools import product
-from typing import Any, TypeAlias
+from typing import Any
 
 from quiesce.errors import QuiesceError
 from quiesce.records import RID, Byte, Document, EmbeddedSet, Float, Instant, Long, Short
@@ -421,7 +421,7 @@ def to_hashable(value: Any, zone: tzinfo = UTC) -> Any:
 
 # --- the table
 
-_Conversion: TypeAlias = Callable[[Any, ValueType, tzinfo], Any]
+type _Conversion = Callable[[Any, ValueType, tzinfo], Any]
 _ALL_TYPES = tuple(value_type for value_type in ValueType if value_type is not ValueType.NULL)
 # Each rule is (source types, target types, conversion function). Later rules override earlier ones.
 _RULES: tuple[tuple[tuple[ValueType, ...], tuple[ValueType, ...], _Conversion], ...] = (

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 
 from quiesce.errors import StatementNotSupported, UnfitValue
 from quiesce.records import RID, Document, Long
@@ -43,7 +43,7 @@ from quiesce.sql.rows import ComputedRow, RecordRow, SizeMeter, SqlRow
 from quiesce.sql.times import localize_times
 from quiesce.unicode import to_lower_case
 
-Evaluator: TypeAlias = Callable[[SqlRow], Any]
+type Evaluator = Callable[[SqlRow], Any]
 # The smallest INTEGER and LONG, by magnitude. They are special because the magnitude alone needs a wider type.
 _SMALLEST_INTEGERS = {1 << 31: -(1 << 31), 1 << 63: Long(-(1 << 63))}
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import chain
-from typing import TypeVar
 
 from quiesce.limits import GET_IDS
 from quiesce.records import RID, RawRecord
@@ -17,8 +16,6 @@ from quiesce.sql.expressions.stored_values import RowDecoder
 from quiesce.sql.rows import COMPUTED_BYTES, RecordRow, SizeMeter
 from quiesce.v1.databases_pb2 import Database
 
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 # `DatabaseView.get_batches`, or `find_no_records`.
 GetBatches = Callable[[Sequence[RID]], Iterable[list[RawRecord | None]]]
 
@@ -67,7 +64,7 @@ class LinkCache:
             next(self.prefetch([rid]))
         return self._records[rid]
 
-    def prefetch(self, items: Collection[Item]) -> Iterator[Item]:
+    def prefetch[Item](self, items: Collection[Item]) -> Iterator[Item]:
         """Yield the items. The record of each link is cached when the link is yielded, but may be evicted later.
 
         Raises:
@@ -94,7 +91,7 @@ class LinkCache:
                 self._records[rid] = row
                 self._size_bytes += row.size
 
-    def _read_through(self, items: Collection[Item]) -> Iterator[Item]:
+    def _read_through[Item](self, items: Collection[Item]) -> Iterator[Item]:
         records = chain.from_iterable(self._get_batches([item for item in items if isinstance(item, RID)]))
         for item in items:
             if isinstance(item, RID):
@@ -113,7 +110,7 @@ class LinkCache:
             self._records[rid] = None if record is None else self._decoder.build_lazy_row(record)
             self._size_bytes += 0 if record is None else len(record.body)
 
-    def compute_for_each(
+    def compute_for_each[Item, Result](
         self, batches: Iterable[Sequence[Item]], compute: Callable[[Item], Result]
     ) -> Iterator[tuple[Item, Result]]:
         """Yield each item with its result, in order. Linked records are fetched as needed.
@@ -139,7 +136,7 @@ class LinkCache:
                 continue
             yield from self._compute_batch(remaining_items, compute)
 
-    def select_matching(self, batch: Sequence[Item], predicate: Callable[[Item], bool]) -> list[Item]:
+    def select_matching[Item](self, batch: Sequence[Item], predicate: Callable[[Item], bool]) -> list[Item]:
         """Return the items that match a condition. Linked records are fetched as needed."""
         # A scan runs this loop for every record, so it avoids the generator of `compute_for_each`.
         self._reads_through = False
@@ -156,12 +153,14 @@ class LinkCache:
             return matching_items
         return matching_items + [item for item, matches in results if matches]
 
-    def compute_with_links(self, compute: Callable[[], Result]) -> Result:
+    def compute_with_links[Result](self, compute: Callable[[], Result]) -> Result:
         """Compute one result. Linked records are fetched as needed."""
         _, result = next(self._compute_batch([None], lambda _: compute()))
         return result
 
-    def _compute_batch(self, batch: Sequence[Item], compute: Callable[[Item], Result]) -> Iterator[tuple[Item, Result]]:
+    def _compute_batch[Item, Result](
+        self, batch: Sequence[Item], compute: Callable[[Item], Result]
+    ) -> Iterator[tuple[Item, Result]]:
         """Yield each item with its result, in order, fetching linked records in as few requests as possible.
 
         Evaluating `city.name` row by row would take one request per city. Instead, each round has three steps:

@@ -105,7 +105,7 @@ def format_value(now: datetime, value: Any, pattern: Any, *zone_names: Any) -> A
         instant = convert(time, ValueType.DATETIME, now.tzinfo or UTC)
         try:
             return format_time_pattern(instant.astimezone(zone), to_text(pattern))
-        except (AttributeError, OverflowError):
+        except AttributeError, OverflowError:
             raise UnfitValue(
                 detail=f"cannot format `{to_text(time)[:100]}`: it is outside the years 1 to 9999"
             ) from None

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from quiesce.errors import StatementNotSupported
 from quiesce.records import RID
@@ -222,7 +221,7 @@ class Exit:
     """EXIT or QUIT."""
 
 
-ConsoleStatement: TypeAlias = (
+ConsoleStatement = (
     Connect
     | Disconnect
     | CreateDatabase

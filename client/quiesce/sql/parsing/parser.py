@@ -9,7 +9,6 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from lark import Token
 from lark.exceptions import UnexpectedCharacters, UnexpectedEOF, UnexpectedInput, UnexpectedToken
@@ -23,7 +22,7 @@ from quiesce.sql.parsing.templates import build_syntax_tree
 from quiesce.sql.schema_statements import SchemaStatement
 from quiesce.sql.syntax import ControlStatement, Explain, RecordStatement, Select
 
-Statement: TypeAlias = Select | Explain | RecordStatement | ControlStatement | SchemaStatement | ConsoleStatement
+Statement = Select | Explain | RecordStatement | ControlStatement | SchemaStatement | ConsoleStatement
 
 # Maximum length of a statement. Anything longer is most likely data that was pasted by mistake.
 MAX_STATEMENT_CHARACTERS = 1 << 20

@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import reduce
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from lark import Token
 
@@ -53,7 +53,6 @@ from quiesce.sql.schema_statements import (
 )
 from quiesce.unicode import to_lower_case
 
-Node = TypeVar("Node")
 _ESCAPED = re.compile(r"\\(u[0-9a-fA-F]{4}|.)", re.DOTALL)
 _ESCAPES = {"n": "\n", "r": "\r", "t": "\t", "b": "\b", "f": "\f"} | {sign: sign for sign in "\\/'\"`"}
 _OPERATOR_ALIASES = {"==": "=", "!=": "<>"}
@@ -85,7 +84,7 @@ def _make_list_clause_rule(field: str) -> Callable[..., Clause]:
     return lambda _, *values: Clause(field, values)
 
 
-def _build_node(node_type: Callable[..., Node], *children: Any) -> Node:
+def _build_node[Node](node_type: Callable[..., Node], *children: Any) -> Node:
     """Build a syntax node. `Clause` children become keyword arguments, and all others positional arguments."""
     named: dict[str, Any] = {}
     for child in children:
@@ -97,12 +96,12 @@ def _build_node(node_type: Callable[..., Node], *children: Any) -> Node:
     return node_type(*(child for child in children if not isinstance(child, Clause)), **named)
 
 
-def _make_statement_rule(node_type: Callable[..., Node], *leading_fields: Any) -> Callable[..., Node]:
+def _make_statement_rule[Node](node_type: Callable[..., Node], *leading_fields: Any) -> Callable[..., Node]:
     """Return a rule method that builds a statement. `leading_fields` are fixed arguments that precede the children."""
     return lambda _, *children: _build_node(node_type, *leading_fields, *children)
 
 
-def _make_sequence_rule(node_type: Callable[..., Node]) -> Callable[..., Node]:
+def _make_sequence_rule[Node](node_type: Callable[..., Node]) -> Callable[..., Node]:
     """Return a method that builds a node from a tuple of all children."""
     return lambda _, *children: node_type(children)
 
@@ -111,7 +110,7 @@ def _collect_children(_: Any, *children: Any) -> tuple[Any, ...]:
     return children
 
 
-def _make_named_target_rule(target_type: Callable[..., Node]) -> Callable[..., Node]:
+def _make_named_target_rule[Node](target_type: Callable[..., Node]) -> Callable[..., Node]:
     """Return a method for a target such as `cluster:NAME`."""
     return lambda _, token: target_type(token.partition(":")[2])
 
@@ -368,7 +367,7 @@ class SyntaxBuilder:
             if len(row) != len(names):
                 raise ClauseError(found=f"{len(row)} values", expected=f"{len(names)}, one for each field")
         fields = [syntax.Field(name) for name in names]
-        return Clause("rows", tuple(tuple(map(syntax.Assignment, fields, row)) for row in rows))
+        return Clause("rows", tuple(tuple(map(syntax.Assignment, fields, row, strict=True)) for row in rows))
 
     def insert_content(self, content: syntax.ListLiteral | syntax.MapLiteral) -> Clause:
         return Clause("content", content.items if isinstance(content, syntax.ListLiteral) else (content,))

@@ -76,7 +76,7 @@ def _find_shared_template(fragments: tuple[str, ...], terminals: tuple[str, ...]
     """Return the template for all statements with these fragments between their literals, or None if there is none."""
     try:
         return _parse_template(fragments, terminals)
-    except (UnexpectedInput, ClauseError, QuiesceError):
+    except UnexpectedInput, ClauseError, QuiesceError:
         # The caller parses the real text, so that an error quotes its literals and positions.
         return None
 

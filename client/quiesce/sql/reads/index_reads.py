@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import TypeAlias
 
 from quiesce.errors import IndexNotBuilt, QuiesceError, ReadTooLarge
 from quiesce.indexing import AFTER_PREFIX, KeyField, KeyInterval, decode_key, encode_key
@@ -22,7 +21,7 @@ from quiesce.sql.reads.key_ranges import FRACTION_KEY_TYPES, build_prefix_range,
 from quiesce.sql.rows import SqlRow
 
 # Applies the query's condition to a batch of records, and returns the matches as rows.
-RowFilter: TypeAlias = Callable[[Sequence[ScannedRecord]], list[SqlRow]]
+type RowFilter = Callable[[Sequence[ScannedRecord]], list[SqlRow]]
 # A node reads a page of this size inline, without handing it to a thread.
 FIRST_PAGE_ENTRIES = 256
 _BATCH_RECORDS = 1_000

@@ -351,7 +351,7 @@ class KeyRangeBuilder:
         try:
             evaluate = compile_expression(expression, context)
             return context.links.compute_with_links(lambda: evaluate(ComputedRow({})))
-        except (UnfitValue, StatementNotSupported):
+        except UnfitValue, StatementNotSupported:
             # Do not fail the query here, because a scan would fail only if some record reaches this operand.
             raise _UnusableCondition("the value cannot be computed") from None
 
@@ -392,7 +392,7 @@ def _locate_constant(index_field: IndexField, value: Any, schema: Schema, *, nee
         if key_field.key_type in TIME_TYPES:
             return _locate_time(key_field, value, schema)
         return _locate_other_value(key_field, index_field.by, value, needs_order=needs_order)
-    except (ValueError, ArithmeticError):
+    except ValueError, ArithmeticError:
         raise _UnusableCondition(f"`{to_text(value)[:50]}` is not a key of type {key_field.key_type}") from None
 
 

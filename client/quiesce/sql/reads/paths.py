@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from quiesce.records import RID
 from quiesce.sql import syntax
@@ -44,7 +44,7 @@ class PathPiece(NamedTuple):
     size: int = 0
 
 
-_Step: TypeAlias = Callable[[Iterator[PathPiece]], Iterator[PathPiece]]
+type _Step = Callable[[Iterator[PathPiece]], Iterator[PathPiece]]
 
 
 class PathReader:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import TypeAlias
 
 from quiesce.errors import IndexNotInSnapshot, StatementNotSupported
 from quiesce.indexing import check_usable
@@ -145,7 +144,7 @@ class UnwoundRows:
     columns: tuple[str, ...]
 
 
-RowSource: TypeAlias = (
+type RowSource = (
     ScanClass
     | ScanCluster
     | ReadRecords

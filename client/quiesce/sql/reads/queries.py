@@ -13,7 +13,7 @@ from datetime import UTC, tzinfo
 from functools import partial, reduce
 from itertools import islice
 from operator import itemgetter
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 from quiesce.errors import StatementNotSupported, StatementTooLarge
 from quiesce.records import RID, Document, Long
@@ -75,9 +75,8 @@ from quiesce.sql.times import localize_times
 from quiesce.sql.variables import Variable, bind_current_row, bind_variables, drop_unread_fields
 from quiesce.unicode import to_lower_case
 
-SizedRow = TypeVar("SizedRow", bound=SqlRow)
 # A row of the result, and its sort keys.
-KeyedRow: TypeAlias = tuple[SqlRow, list[Any]]
+type KeyedRow = tuple[SqlRow, list[Any]]
 # The fixed overhead that a column or record id adds to a row's size, excluding its strings and collections.
 _COLUMN_BYTES = 100
 
@@ -112,7 +111,7 @@ class MemoryLimits:
                 remedy="add a LIMIT or a narrower WHERE",
             )
 
-    def collect_rows(self, rows: Iterable[SizedRow]) -> list[SizedRow]:
+    def collect_rows[SizedRow: SqlRow](self, rows: Iterable[SizedRow]) -> list[SizedRow]:
         """Return rows as a list. Raises StatementTooLarge."""
         buffered_rows: list[SizedRow] = []
         size_bytes = 0
@@ -205,7 +204,7 @@ def _sort_by_keys(rows: list[KeyedRow], select: Select) -> list[KeyedRow]:
     return rows
 
 
-Batches: TypeAlias = Iterator[list[SqlRow]]
+type Batches = Iterator[list[SqlRow]]
 
 
 class QueryExecutor:
@@ -438,7 +437,7 @@ def compile_results(
     return lambda rows: sort_and_limit_rows(compute_rows(rows), select, limits, context.schema.time_zone)
 
 
-def add_computed_size(meter: SizeMeter, row: SizedRow) -> SizedRow:
+def add_computed_size[SizedRow: SqlRow](meter: SizeMeter, row: SizedRow) -> SizedRow:
     """Return the row, or a copy whose size is raised to cover the most recently computed values."""
     if meter.computed_bytes <= row.size:
         return row

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, TypeAlias, TypedDict, cast
+from typing import Any, TypedDict, cast
 
 import msgspec
 
@@ -23,7 +23,7 @@ from quiesce.sql.syntax import Expression, Field, FunctionCall, Projection, Star
 from quiesce.unicode import to_lower_case
 from quiesce.v1.records_pb2 import RECORD_KIND_DOCUMENT
 
-RowBuilder: TypeAlias = Callable[[ScannedRecord], SqlRow]
+type RowBuilder = Callable[[ScannedRecord], SqlRow]
 # A class usually has few different values of `@fieldTypes`.
 _CACHED_LAYOUTS = 256
 # Parsers stay cached for the life of the process, so the total length of their field names is limited.

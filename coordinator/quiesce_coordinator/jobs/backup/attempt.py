@@ -35,7 +35,7 @@ import contextlib
 from collections.abc import AsyncIterator, Callable, Coroutine
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from quiesce import errors
 from quiesce.client.coordinator.jobs import is_unfinished
@@ -85,8 +85,6 @@ from quiesce_coordinator.repositories.lineage import LineageChecker
 from quiesce_core.base.waiting import retry
 from quiesce_core.server.daemon_client import DaemonAdmin
 from quiesce_core.server.system_cache import RECENT_READ_S, share_validation
-
-Result = TypeVar("Result")
 
 # Errors caused by an election or the loss of any node. In `_CLUSTER_STEPS`, they are retried and no replica is blamed.
 _CLUSTER_ERRORS = (errors.NoLeader, errors.NotLeader, errors.Unavailable, errors.OutcomeUnknown, DeadlineExceeded)
@@ -334,7 +332,7 @@ class BackupAttempt:
         await self._settle_publication()
         await self._release_lease()
 
-    async def _run_step(
+    async def _run_step[Result](
         self, step: BackupStep, work: Coroutine[Any, Any, Result], timeout_ms: int, *, interruptible: bool = True
     ) -> Result:
         """Run one step and return its result. Raises StepFailed on an error, or after `timeout_ms` without progress.

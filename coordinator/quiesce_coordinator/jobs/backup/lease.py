@@ -102,7 +102,7 @@ class BackupLease:
                     keep_serving=self.keeps_serving,
                 )
                 self.epoch = granted.epoch
-            except (LeaseInUse, OutcomeUnknown, DeadlineExceeded):
+            except LeaseInUse, OutcomeUnknown, DeadlineExceeded:
                 # This job may hold the lease despite the error, so check its owner.
                 lease = await fetch_backup_lease(self._nodes)
                 if lease is None or not is_own_lease(lease, job):

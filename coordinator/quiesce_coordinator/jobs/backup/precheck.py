@@ -90,7 +90,7 @@ class RepositoryPrecheck:
     async def _check_node_access(self, *, is_new_repository: bool) -> ClusterSurvey | None:
         try:
             survey = await survey_cluster(self.nodes)
-        except (NoLeader, Unavailable):
+        except NoLeader, Unavailable:
             # The next step waits for the cluster.
             return None
         criteria = await self.get_criteria()

@@ -13,7 +13,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from enum import StrEnum
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import structlog
@@ -38,7 +38,6 @@ from quiesce_core.repository.maintenance.summary import DrillError, DrillRecord
 from quiesce_core.snapshot.manifest import Manifest, decode_manifest
 
 log = structlog.get_logger("drill")
-Result = TypeVar("Result")
 
 
 class DrillStep(StrEnum):
@@ -289,7 +288,7 @@ class RunningDrill:
             await self._cluster.clean()
             raise
 
-    async def _run_step(self, step: DrillStep, work: Coroutine[Any, Any, Result]) -> Result:
+    async def _run_step[Result](self, step: DrillStep, work: Coroutine[Any, Any, Result]) -> Result:
         """Perform one step, and record its duration. Raises JobCancelled or a QuiesceError."""
         started_s = time.monotonic()
         timeout_s = self._timeouts.get_step_timeout_ms(step) / 1000

@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -39,7 +39,6 @@ from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.lineage import generate_cluster_id
 from quiesce_core.snapshot.manifest import Manifest
 
-Result = TypeVar("Result")
 # The free space that a drill leaves for other processes.
 RESERVE_BYTES = 64 << 20
 _EMPTY_NODE_BYTES = 64 << 20
@@ -223,7 +222,9 @@ class TemporaryCluster:
         except OSError as error:
             raise build_disk_error("statvfs", self._directory, error) from error
 
-    async def _start_child(self, program: ChildProgram[Result], task: object, step_s: float | None) -> Child[Result]:
+    async def _start_child[Result](
+        self, program: ChildProgram[Result], task: object, step_s: float | None
+    ) -> Child[Result]:
         silence_s = None if step_s is None else step_s * _SILENCE_FACTOR
         child = run_child(program, task, silence_s=silence_s, directory=self._directory)
         return await self._resources.enter_async_context(child)
@@ -247,7 +248,7 @@ class TemporaryCluster:
             survey = partial(survey_new_members, client.admin, members)
             await retry(survey, (Unavailable, DeadlineExceeded), max_pause_s=FAST_POLL_S)
 
-    async def _run_while_node_alive(self, work: Coroutine[Any, Any, Result]) -> Result:
+    async def _run_while_node_alive[Result](self, work: Coroutine[Any, Any, Result]) -> Result:
         """Return the result of `work`. If the node exits first, raise the node's error or ChildFailed."""
         node_end = self._node_end
         work_task = asyncio.create_task(work)

@@ -149,7 +149,7 @@ class RecoveryProcesses:
             raise SeveralClusters(repository=repository.location, clusters=choices)
         return newest
 
-    async def run(self, job: Job, document: RID | None, stop: asyncio.Future[str]) -> AsyncGenerator[JobProgress, None]:
+    async def run(self, job: Job, document: RID | None, stop: asyncio.Future[str]) -> AsyncGenerator[JobProgress]:
         """Run one attempt in a child process, and yield its events. The last event contains the final job state.
 
         The process is no longer running once the generator is closed.

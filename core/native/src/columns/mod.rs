@@ -18,9 +18,9 @@ use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
 use crate::record::DOCUMENT;
-use crate::wire::{read_scan, Record};
+use crate::wire::{Record, read_scan};
 use column::{ArrayBuffers, Column, StoredType};
-use text::{encode_base64, push_quoted, split_object, unquote, Field};
+use text::{Field, encode_base64, push_quoted, split_object, unquote};
 use values::{Calendar, ValueArray, ValueType};
 
 // A run of records is closed when it reaches either limit.

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::fmt::Write;
 
-use crate::json::{code_unit, skip_byte, skip_space, skip_string, skip_value, MAX_DEPTH};
+use crate::json::{MAX_DEPTH, code_unit, skip_byte, skip_space, skip_string, skip_value};
 
 const BASE64: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
 

@@ -4,7 +4,7 @@
 
 use super::field_types::contains_all_entries;
 use crate::json::{
-    integer, is_space, skip_literal, skip_number, skip_space, skip_string, MAX_DEPTH,
+    MAX_DEPTH, integer, is_space, skip_literal, skip_number, skip_space, skip_string,
 };
 use crate::reserved_keys::reserved_key_error;
 

@@ -8,7 +8,7 @@ use pyo3::buffer::PyBuffer;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyList, PySet, PyTuple};
 
-use crate::json::{skip_byte, skip_space, skip_string, skip_value, MAX_DEPTH};
+use crate::json::{MAX_DEPTH, skip_byte, skip_space, skip_string, skip_value};
 
 type Rid = (u64, u64);
 
@@ -107,14 +107,14 @@ impl KnownRecords {
         let Some((starts, ends)) = self.runs.get(&cluster) else {
             return Ok(false);
         };
-        let (Some(starts), Some(ends)) = (starts.as_slice(py), ends.as_slice(py)) else {
+        let (Some(starts), Some(ends)) = (starts.as_slice_ptr(), ends.as_slice_ptr()) else {
             return Ok(false);
         };
-        let next_run = starts.partition_point(|start| start.get() <= position);
-        let inside = next_run > 0
-            && ends
-                .get(next_run - 1)
-                .is_some_and(|end| position < end.get());
+        // SAFETY: `self` keeps the buffers alive. This thread holds the interpreter lock, and runs no Python code while
+        // it reads the slices, so nothing can modify them.
+        let (starts, ends) = unsafe { (starts.as_ref(), ends.as_ref()) };
+        let next_run = starts.partition_point(|start| *start <= position);
+        let inside = next_run > 0 && ends.get(next_run - 1).is_some_and(|end| position < *end);
         if !inside || self.excluded.contains(&rid) {
             return Ok(false);
         }

@@ -15,7 +15,7 @@ use pyo3::types::{PyBytes, PyList, PyTuple};
 
 pub use dates::maybe_dated;
 use document::{Document, RecordReader};
-pub use links::{maybe_untyped_links, KnownRecords};
+pub use links::{KnownRecords, maybe_untyped_links};
 pub use texts::RecordTexts;
 
 /// The records that one call parsed, and the parser state after the last of them.

@@ -11,7 +11,7 @@ use pyo3::types::PyBytes;
 
 use super::escapes::push_ascii;
 use crate::reserved_keys::reserved_key_error;
-use crate::wire::{read_scan, Record};
+use crate::wire::{Record, read_scan};
 
 const DOCUMENT: u64 = 1;
 const U64_DIGITS: usize = 20;

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::editor::{Editor, Splice};
-use super::links::{iterate_items, Link};
-use super::outline::{Field, Outline, EMBEDDED_SET, LINK, LINK_BAG, LINK_LIST, LINK_SET};
+use super::links::{Link, iterate_items};
+use super::outline::{EMBEDDED_SET, Field, LINK, LINK_BAG, LINK_LIST, LINK_SET, Outline};
 
 /// `quiesce.v1.LinkChange`.
 #[derive(prost::Message)]

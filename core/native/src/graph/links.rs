@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use crate::json::{decode_string, skip_byte, skip_space, skip_value, MAX_DEPTH};
+use crate::json::{MAX_DEPTH, decode_string, skip_byte, skip_space, skip_value};
 
 /// A record cluster as u16 and a position as u64, both big-endian.
 const PACKED_BYTES: usize = 10;

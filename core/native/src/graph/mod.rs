@@ -21,10 +21,10 @@ use pyo3::exceptions::{PyException, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict};
 
-use editor::{apply_splices, Editor};
+use editor::{Editor, apply_splices};
 use link_change::LinkEdits;
 use links::Link;
-use outline::{Field, Outline, LINK, LINK_BAG, MAX_FIELDS};
+use outline::{Field, LINK, LINK_BAG, MAX_FIELDS, Outline};
 
 type Bytes<'py> = Bound<'py, PyBytes>;
 /// The `out` and `in` vertices of an edge. An end is None if it is missing or not a record id.

@@ -6,8 +6,8 @@ use std::ops::Range;
 
 use memchr::{memchr, memchr_iter};
 
-use super::links::{iterate_items, Link};
-use crate::json::{decode_string, skip_byte, skip_space, skip_string, skip_value, MAX_DEPTH};
+use super::links::{Link, iterate_items};
+use crate::json::{MAX_DEPTH, decode_string, skip_byte, skip_space, skip_string, skip_value};
 
 // The codes of @fieldTypes; docs/formats/record.md, "Types".
 pub const LINK: u8 = b'x';

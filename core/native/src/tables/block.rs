@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use twox_hash::XxHash3_64;
 
-use super::{require, Result, Unsupported};
+use super::{Result, Unsupported, require};
 
 /// Each stored block is followed by its compression type and a checksum.
 const TRAILER_BYTES: usize = 1 + 4;

@@ -17,8 +17,8 @@ use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
 use crate::record::HEADER_BYTES;
-use crate::rows::{decode_big_endian, KEY_BYTES};
-use crate::segment::{build_record, Columns, PAGE_POSITIONS};
+use crate::rows::{KEY_BYTES, decode_big_endian};
+use crate::segment::{Columns, PAGE_POSITIONS, build_record};
 
 pub use table::TableFile;
 pub use verify::find_table_damage;

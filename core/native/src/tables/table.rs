@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 
 use pyo3::prelude::*;
 
-use super::block::{unpack_block, visit_entries, Input};
-use super::{require, Entry, Page, Result, Unsupported};
+use super::block::{Input, unpack_block, visit_entries};
+use super::{Entry, Page, Result, Unsupported, require};
 
 pub(super) const FOOTER_BYTES: usize = 53;
 const XXH3_CHECKSUM: u8 = 4;

@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 
 use pyo3::prelude::*;
 
-use super::block::{unpack_block, verify_block, visit_entries, Input};
-use super::table::{decode_footer, decode_index, FOOTER_BYTES, TWO_LEVEL_INDEX};
-use super::{require, Unsupported};
+use super::block::{Input, unpack_block, verify_block, visit_entries};
+use super::table::{FOOTER_BYTES, TWO_LEVEL_INDEX, decode_footer, decode_index};
+use super::{Unsupported, require};
 
 /// Far above any real block. It only bounds the memory that a damaged footer can demand.
 const MAX_BLOCK_BYTES: usize = 256 << 20;

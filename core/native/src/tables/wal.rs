@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use pyo3::prelude::*;
 
 use super::block::Input;
-use super::{require, Entry, Page, Result, Unsupported};
+use super::{Entry, Page, Result, Unsupported, require};
 use crate::rows::KEY_BYTES;
 
 const BLOCK_BYTES: u64 = 32 << 10;

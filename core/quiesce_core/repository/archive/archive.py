@@ -19,7 +19,6 @@ from bisect import bisect_left
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 from operator import attrgetter
-from typing import TypeVar
 
 import msgspec
 
@@ -47,7 +46,7 @@ from quiesce_core.repository.archive.archive_format import (
     ArchiveSpan,
     ChangeFile,
     ChangeFileHeader,
-    Header,
+    ObjectHeader,
 )
 from quiesce_core.repository.archive.clocks import ClockJump
 from quiesce_core.repository.repository import Repository, list_format_and_key_objects
@@ -56,7 +55,6 @@ from quiesce_core.repository.storage.request_pool import run_ahead
 from quiesce_core.snapshot.containers import MalformedObject
 from quiesce_core.snapshot.manifest import Count, Manifest, Time
 
-Result = TypeVar("Result")
 # The size of the first read for a header. Nearly all headers are shorter.
 _HEADER_GUESS_BYTES = 2 << 10
 # After a longer pause, a writer checks the end again, because retention may have freed the next name in the meantime.
@@ -447,14 +445,18 @@ class Archive:
         """Read and verify a change file. Raises DamagedObject if it is missing, modified, or under the wrong name."""
         return self._adapt_file(ChangeFile(*self.read_object(self.format_name(number), number, ChangeFileHeader)))
 
-    def read_object(self, name: str, number: int, header_type: type[Header]) -> tuple[Header, bytes]:
+    def read_object[Header: ObjectHeader](
+        self, name: str, number: int, header_type: type[Header]
+    ) -> tuple[Header, bytes]:
         """Return the header and all bytes of a change file or a summary. Raises DamagedObject, as `read_file` does."""
         self._on_read()
         with self.report_damage(name):
             data = self._retry_after_rotation(lambda: self.repository.objects.get(name, archive_format.MAX_FILE_BYTES))
             return self._check_identity(archive_format.decode_object(header_type, data), number), data
 
-    def read_header(self, name: str, number: int, header_type: type[Header], size: int | None = None) -> Header:
+    def read_header[Header: ObjectHeader](
+        self, name: str, number: int, header_type: type[Header], size: int | None = None
+    ) -> Header:
         """Read only the header of a change file or a summary.
 
         If the object's `size` from a listing is given, truncation is detected and the header is cached.
@@ -479,12 +481,12 @@ class Archive:
             self.headers = dict(list(self.headers.items())[_MAX_CACHED_HEADERS // 2 :])
         self.headers[name, size] = header
 
-    def _check_identity(self, header: Header, number: int) -> Header:
+    def _check_identity[Header: ObjectHeader](self, header: Header, number: int) -> Header:
         if (header.timeline_id, header.number) != (self.timeline_id, number):
             raise MalformedObject(f"its header identifies it as number {header.number} of cluster {header.timeline_id}")
         return header
 
-    def _retry_after_rotation(self, read: Callable[[], Result]) -> Result:
+    def _retry_after_rotation[Result](self, read: Callable[[], Result]) -> Result:
         try:
             return read()
         except DamagedObject:
@@ -502,7 +504,7 @@ class Archive:
         except MalformedObject as error:
             raise self.repository.build_damage_error(name, error) from error
 
-    def run_for_files(self, read: Callable[[int], Result], numbers: Iterable[int]) -> Generator[Result]:
+    def run_for_files[Result](self, read: Callable[[int], Result], numbers: Iterable[int]) -> Generator[Result]:
         """Yield `read(number)` for each number, in order. Threads read ahead, limited by the total file size."""
         list_files = cache_once(1)(self.list_files)
         requests = ((number, list_files(archive_format.get_group(number)).get(number, 0)) for number in numbers)

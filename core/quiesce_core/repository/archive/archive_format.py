@@ -14,7 +14,7 @@ import struct
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import lz4.frame
 import msgspec
@@ -144,10 +144,6 @@ class SummaryHeader(ObjectHeader, frozen=True, kw_only=True):
     group_bytes: Count
 
 
-Header = TypeVar("Header", bound=ObjectHeader)
-Content = TypeVar("Content")
-
-
 @dataclass(frozen=True, slots=True)
 class ChangeFile:
     """A change file whose digests have been verified. `data` is the whole object."""
@@ -249,7 +245,7 @@ def separate_secrets(changes: Sequence[Change], messages: Sequence[bytes]) -> tu
     return content, secrets
 
 
-def encode_object(
+def encode_object[Header: ObjectHeader](
     header_type: type[Header], content: object, secrets: Sequence[bytes] = (), /, *, timeline_id: str, **fields: object
 ) -> tuple[Header, bytes]:
     """Encode a change file or a summary, and return its header and its bytes.
@@ -289,7 +285,7 @@ def measure_header(start: bytes) -> int:
     return _PREFIX.size + int(length)
 
 
-def decode_header(header_type: type[Header], start: bytes, size: int | None = None) -> Header:
+def decode_header[Header: ObjectHeader](header_type: type[Header], start: bytes, size: int | None = None) -> Header:
     """Decode and verify the header in the first bytes of an object. `size` is the object's total size, if known.
 
     Raises:
@@ -312,7 +308,7 @@ def decode_header(header_type: type[Header], start: bytes, size: int | None = No
     return msgspec.structs.replace(header, digest=digest.hex())
 
 
-def decode_object(header_type: type[Header], data: bytes) -> Header:
+def decode_object[Header: ObjectHeader](header_type: type[Header], data: bytes) -> Header:
     """Verify a complete object, and return its header. Raises MalformedObject if any byte was modified."""
     header = decode_header(header_type, data, len(data))
     frame, secrets = _split_content(header, data)
@@ -329,14 +325,14 @@ def _split_content(header: ObjectHeader, data: bytes) -> tuple[bytes, bytes]:
     return data[frame_end - header.frame_bytes : frame_end], data[frame_end:]
 
 
-def decode_frame(header: ObjectHeader, data: bytes, content_type: type[Content]) -> Content:
+def decode_frame[Content](header: ObjectHeader, data: bytes, content_type: type[Content]) -> Content:
     """Return the content of an object that `decode_object` has checked. Raises MalformedObject."""
     frame, _ = _split_content(header, data)
     raw, _ = decompress_frame(frame, header.raw_bytes)
     return _decode_content(raw, content_type)
 
 
-def _decode_content(raw: bytes, content_type: type[Content]) -> Content:
+def _decode_content[Content](raw: bytes, content_type: type[Content]) -> Content:
     try:
         return msgspec.msgpack.decode(raw, type=content_type)
     except (ValueError, RecursionError, msgspec.DecodeError) as error:

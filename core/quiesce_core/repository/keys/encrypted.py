@@ -115,7 +115,7 @@ class EncryptedStore:
         encrypted_digest, _, extension = rest.rpartition("/")[2].partition(".")
         try:
             digest = self._name_cipher.decrypt(bytes.fromhex(encrypted_digest), [folder.encode()]).hex()
-        except (ValueError, InvalidTag):
+        except ValueError, InvalidTag:
             return None  # not an object of this repository, although its name may look like that of a pack
         return f"{folder}/{digest[:2]}/{digest}.{extension}"
 
@@ -275,7 +275,7 @@ class EncryptedStore:
                 offset = chunk_index * _CHUNK_BYTES
                 nonce = _build_nonce(first_chunk + chunk_index, last=last and chunk_index == chunk_count - 1)
                 cipher.decrypt_into(nonce, sealed_chunk, None, target[offset : offset + len(sealed_chunk) - _TAG_BYTES])
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             raise self._build_damage_error(name, "decryption failed, so it was modified or renamed") from None
         return bytes(data)
 

@@ -327,7 +327,7 @@ def _replace_manifests(repository: Repository, source: Repository) -> list[str]:
         try:
             manifest = source.read_manifest(storage.parse_manifest_name(name) or "")
             copy_snapshot(source, repository, manifest)
-        except (UnknownSnapshot, DamagedObject):
+        except UnknownSnapshot, DamagedObject:
             continue  # the check that follows reports this manifest
         repaired_names.append(name)
     return repaired_names
@@ -337,6 +337,6 @@ def _fetch_intact_object(source: Repository, name: str) -> bytes | None:
     """Return an undamaged copy of a pack or a table, or None."""
     try:
         data = source.objects.get(name, max(MAX_PACK_BYTES, MAX_TABLE_BYTES))
-    except (FileNotFoundError, DamagedObject):
+    except FileNotFoundError, DamagedObject:
         return None
     return data if compute_digest(data).hex() == storage.parse_content_digest(name) else None

@@ -52,7 +52,9 @@ class CollectionResult:
 
     def to_message(self) -> CollectGarbageResponse:
         """Convert to a response, which contains the number of removed objects instead of their names."""
-        return CollectGarbageResponse(**asdict(self) | {"removed": len(self.removed)})
+        fields = asdict(self)
+        fields["removed"] = len(self.removed)
+        return CollectGarbageResponse(**fields)
 
 
 def collect_garbage(

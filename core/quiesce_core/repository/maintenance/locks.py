@@ -287,7 +287,7 @@ class _LockedBucket:
             return None
         try:
             manifest = self._open_version(version).read_manifest(storage.parse_manifest_name(name) or "")
-        except (DamagedObject, UnknownSnapshot):
+        except DamagedObject, UnknownSnapshot:
             return None
         return _OriginalSnapshot(manifest, version)
 

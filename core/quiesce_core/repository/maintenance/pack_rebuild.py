@@ -125,7 +125,7 @@ def _list_pack_segments(repository: Repository, pack: str) -> list[_StoredSegmen
     used = {segment.entry: segment for segment in _iter_stored_segments(repository) if segment.pack == pack}
     try:
         entries = repository.read_pack_index(pack, repository.objects.get_size(storage.format_pack_name(pack)))
-    except (FileNotFoundError, DamagedObject):
+    except FileNotFoundError, DamagedObject:
         entries = sorted(used, key=lambda entry: entry.offset)
     return [used.get(entry) or _StoredSegment(entry.digest, pack, entry, None) for entry in entries]
 
@@ -169,5 +169,5 @@ def _read_frame(repository: Repository, segment: _StoredSegment) -> bytes:
     name = storage.format_pack_name(segment.pack)
     try:
         return repository.objects.get_range(name, segment.entry.offset, segment.entry.stored_length)
-    except (FileNotFoundError, DamagedObject):
+    except FileNotFoundError, DamagedObject:
         return b""

@@ -373,7 +373,7 @@ def restore_key_objects(kit: RecoveryKit, address: str, now_ms: int, *, name: st
 def _read_format_file(objects: ObjectStore) -> Protection | None:
     try:
         return parse_format_file(objects, objects.get(storage.FORMAT)).protection
-    except (FileNotFoundError, DamagedObject):
+    except FileNotFoundError, DamagedObject:
         return None
 
 

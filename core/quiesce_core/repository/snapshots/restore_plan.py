@@ -157,7 +157,7 @@ def _move_restore_point_to_target(repository: Repository, request: RestoreSnapsh
         return request
     try:
         find_restore_point(repository, request.snapshot_id, request.source_cluster)
-    except (UnknownTarget, OutsideRecoveryWindow):
+    except UnknownTarget, OutsideRecoveryWindow:
         return request
     moved = copy.deepcopy(request)
     moved.snapshot_id = LATEST
@@ -209,7 +209,7 @@ def _find_later_changes(repository: Repository, snapshot: Manifest, request: Res
     is_latest = request.snapshot_id == LATEST
     try:
         end = resolve_target(repository, _END, snapshot_id=snapshot.snapshot_id, source_cluster=request.source_cluster)
-    except (OutsideRecoveryWindow, SeveralClusters, DamagedObject):
+    except OutsideRecoveryWindow, SeveralClusters, DamagedObject:
         if is_latest:
             raise
         return True

@@ -13,7 +13,7 @@ import shlex
 import threading
 from collections.abc import Callable
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 import botocore.session
@@ -37,7 +37,6 @@ from quiesce_core.repository.storage.sas_token import SAS_FILE_VARIABLE, SAS_VAR
 if TYPE_CHECKING:
     from obstore.store import ClientConfig, S3Credential
 
-Result = TypeVar("Result")
 StoreClient = S3Store | AzureStore | GCSStore
 # The number of requests that one process sends through botocore at the same time.
 API_THREADS = 8
@@ -136,7 +135,7 @@ class BucketConnection:
         """Return a retry loop for a request whose attempts differ. Each attempt should use `call_store_once`."""
         return Retrier(self.link, operation)
 
-    def call_store(self, operation: str, request: Callable[[StoreClient], Result]) -> Result:
+    def call_store[Result](self, operation: str, request: Callable[[StoreClient], Result]) -> Result:
         """Send an idempotent request through obstore, with retries. `operation` describes it in errors.
 
         Raises:
@@ -146,7 +145,7 @@ class BucketConnection:
         """
         return self.create_retrier(operation).run(lambda: self.call_store_once(operation, request))
 
-    def call_store_once(
+    def call_store_once[Result](
         self, operation: str, request: Callable[[StoreClient], Result], upload_timeout_s: float | None = None
     ) -> Result:
         """Send a request through obstore, without retrying transient failures.
@@ -190,7 +189,7 @@ class BucketConnection:
             arguments += ["--profile", self.bucket.profile]
         return shlex.join([*arguments, "--restore-request", "Days=7"])
 
-    def _send(self, operation: str, request: Callable[[BucketSettings], Result]) -> Result:
+    def _send[Result](self, operation: str, request: Callable[[BucketSettings], Result]) -> Result:
         """Run `request` with the current credentials, and translate library errors.
 
         If the server rejects the credentials, they are reloaded, and the request is sent once more if they changed.

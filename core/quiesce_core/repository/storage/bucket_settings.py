@@ -9,6 +9,7 @@ Messages must never contain secrets, so a library's error message is shown only 
 
 from __future__ import annotations
 
+import ctypes
 import functools
 import ipaddress
 import logging
@@ -55,6 +56,7 @@ _SETTING_VARIABLE = re.compile(r"(AWS|AZURE|GOOGLE|SSL_CERT)_.*|HOME|(?i:.*_prox
 # A valid HTTP header value. obstore panics if a header contains a newline.
 _HEADER_VALUE = re.compile(r"[!-~]([ -~]*[!-~])?")
 _ENCRYPTION_VARIABLES = ("AWS_SERVER_SIDE_ENCRYPTION", "AWS_SSE_KMS_KEY_ID", "AWS_SSE_CUSTOMER_KEY_BASE64")
+_MFD_CLOEXEC = 1
 _REGION = re.compile(r"[A-Za-z0-9_.-]+")
 # Descriptions of the credential sources other than profiles, by botocore's method name.
 _CREDENTIAL_SOURCES = {
@@ -377,7 +379,10 @@ def create_trust_file(authorities: bytes) -> str | None:
 @cache_once()
 def _join_authorities(machine_file: str | None, authorities: bytes) -> str:
     # An anonymous file disappears with this process, and cannot be removed earlier by a /tmp cleaner.
-    descriptor = os.memfd_create("authorities")
+    # Builds of Python for old versions of glibc, such as conda's, lack `os.memfd_create`.
+    descriptor = ctypes.CDLL(None, use_errno=True).memfd_create(b"authorities", _MFD_CLOEXEC)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), "a file in memory")
     with open(descriptor, "wb", closefd=False) as file:
         file.write((Path(machine_file).read_bytes() if machine_file else b"") + b"\n" + authorities + b"\n")
     return f"/proc/self/fd/{descriptor}"

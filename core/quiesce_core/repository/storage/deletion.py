@@ -74,6 +74,6 @@ def is_reachable(objects: ObjectStore) -> bool:
     """Return whether the store still responds after an error, so that it is worth continuing with other objects."""
     try:
         objects.get_size(storage.FORMAT)
-    except (QuiesceError, FileNotFoundError):
+    except QuiesceError, FileNotFoundError:
         return False
     return True

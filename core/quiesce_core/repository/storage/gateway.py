@@ -53,7 +53,6 @@ from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from time import sleep
-from typing import TypeVar
 
 from quiesce.durations import OUTAGE_REPORT_INTERVAL_S, choose_pause_s
 from quiesce.errors import RepositoryUnreachable
@@ -64,7 +63,6 @@ from quiesce_core.repository.storage.link import Link, UploadDeadline, get_link
 from quiesce_core.repository.storage.storage import ObjectInfo, ObjectStore, parse_content_digest
 from quiesce_core.snapshot.containers import MAX_SEALED_BYTES
 
-Result = TypeVar("Result")
 # Runs before each read request. It may block, and raises ReadAbandoned to stop the thread.
 ReadGuard = Callable[[], None]
 
@@ -168,7 +166,7 @@ class Retrier:
         """Whether the previous attempt failed."""
         return self._failure_count > 0
 
-    def run(self, attempt: Callable[[], Result]) -> Result:
+    def run[Result](self, attempt: Callable[[], Result]) -> Result:
         """Call `attempt`, retrying whenever it raises TransientFailure, and return its result.
 
         Raises:

@@ -10,13 +10,9 @@ from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextvars import copy_context
 from functools import partial
 from queue import SimpleQueue
-from typing import Generic, TypeVar
 
 from quiesce.durations import SLOW_POLL_S
 from quiesce_core.repository.storage.gateway import HangDetector
-
-Request = TypeVar("Request")
-Result = TypeVar("Result")
 
 # With this many parallel requests, a thousand small objects take less than a second.
 PARALLEL_SMALL_REQUESTS = 48
@@ -25,7 +21,7 @@ _FIRST_READ_AHEAD_BYTES = 1 << 20
 MAX_READ_AHEAD_BYTES = 32 << 20
 
 
-class RequestPool(Generic[Request, Result]):
+class RequestPool[Request, Result]:
     """A pool of up to `parallel` daemon threads that start requests in FIFO order.
 
     ThreadPoolExecutor is unsuitable, because Python joins its threads at exit. A dead mount or a bucket outage
@@ -87,7 +83,7 @@ class RequestPool(Generic[Request, Result]):
             del entry, run_request, future
 
 
-def run_ahead(
+def run_ahead[Request, Result](
     run: Callable[[Request], Result],
     requests: Iterable[tuple[Request, int]],
     location: str,

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from quiesce.caching import cache_once
 from quiesce.errors import RepositoryUnreachable, RepositoryUnusable
@@ -33,8 +33,6 @@ from quiesce_core.repository.storage.storage import (
 if TYPE_CHECKING:
     from obstore import GetOptions
 
-Request = TypeVar("Request")
-Result = TypeVar("Result")
 _MAX_CACHED_FOLDERS = 64
 
 
@@ -97,7 +95,9 @@ class BucketVersions:
         with closing(self._run_for_each(self.read_lock_end_ms, names)) as lock_ends:
             yield from zip(names, lock_ends, strict=True)
 
-    def _run_for_each(self, send: Callable[[Request], Result], requests: Iterable[Request]) -> Generator[Result]:
+    def _run_for_each[Request, Result](
+        self, send: Callable[[Request], Result], requests: Iterable[Request]
+    ) -> Generator[Result]:
         return run_ahead(send, ((request, 0) for request in requests), self._connection.location, parallel=API_THREADS)
 
     def read_lock_end_ms(self, name: str, version_id: str = "") -> int:

@@ -15,14 +15,12 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextvars import copy_context
 from functools import partial
-from typing import TypeVar
 
 from quiesce.durations import SLOW_POLL_S
 from quiesce.errors import RepositoryStalled
 from quiesce_core.repository.storage.gateway import HangDetector, limit_retries
 from quiesce_core.repository.storage.link import get_link
 
-Result = TypeVar("Result")
 # Shorter outages are not reported as a condition. A repository that takes longer to open is considered stalled.
 MIN_REPORTED_OUTAGE_S = 15.0
 
@@ -35,7 +33,9 @@ def describe_outage(location: str, since_s: float = -math.inf) -> str:
     return f"Waiting for repository {location}: {outage.fields['detail']}"
 
 
-def start_in_thread(call: Callable[[], Result], on_end: Callable[[], None] = lambda: None) -> asyncio.Future[Result]:
+def start_in_thread[Result](
+    call: Callable[[], Result], on_end: Callable[[], None] = lambda: None
+) -> asyncio.Future[Result]:
     """Run a blocking call in a new daemon thread, and return a future for its result.
 
     Unlike with `asyncio.to_thread`, a call that hangs blocks neither other calls nor process exit. Cancelling the
@@ -83,7 +83,7 @@ async def limit_repository_wait(location: str, timeout_s: float) -> AsyncIterato
         raise outage or RepositoryStalled(repository=location, seconds=f"{timeout_s:g}") from None
 
 
-async def wait_for_repositories(
+async def wait_for_repositories[Result](
     call: Awaitable[Result], locations: Sequence[str], *, hang_s: float, on_poll: Callable[[], object] = lambda: None
 ) -> Result:
     """Await a call that uses repositories in a thread, checking for hangs and calling `on_poll` every second.

@@ -612,7 +612,7 @@ def parse_bulk_load(database_id: int, bulk_load: Fill) -> tuple[list[int], list[
         raise InvalidRequest(detail="a record must be either a document or a blob")
     if not positions or not len(positions) == len(versions) == len(bodies):
         raise InvalidRequest(detail="a fill needs one position, one version and one body for each record")
-    if any(map(operator.ge, positions, positions[1:])):
+    if any(map(operator.ge, positions, positions[1:], strict=False)):
         raise InvalidRequest(detail="the positions of a fill must be in ascending order")
     if positions[-1] > MAX_CHOSEN_POSITION:
         rid = keys.format_rid(bulk_load.cluster, positions[-1])

@@ -193,7 +193,7 @@ class GraphWriter:
         try:
             completed_body = keep_edge_fields(expected_body, stored_body, self._names_edge_class)
             return _split_fields(completed_body) == _split_fields(stored_body)
-        except (EdgeFieldConflict, msgspec.MsgspecError):
+        except EdgeFieldConflict, msgspec.MsgspecError:
             return False
 
     def find_edges(self, vertex: bytes, body: bytes) -> Iterator[tuple[int, int]]:

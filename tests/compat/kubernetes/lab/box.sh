@@ -1,5 +1,5 @@
 #!/bin/bash
-# A box is a Debian 13 tree in its own user, mount, pid, network and cgroup namespaces. Its root is an unprivileged user
+# A box is a Debian 14 tree in its own user, mount, pid, network and cgroup namespaces. Its root is an unprivileged user
 # outside, so a kubelet cannot change the machine. Its network has no link to the machine. This needs root and mmdebstrap.
 #
 #   box.sh DIRECTORY cluster|host ACTION      # `cluster` has container engines, and `host` boots systemd
@@ -98,7 +98,7 @@ download_debian() {
     mmdebstrap --quiet --variant=minbase --skip=output/dev --dpkgopt=force-unsafe-io \
         --dpkgopt='path-exclude=/usr/share/'{doc,info,locale,man}'/*' --aptopt='Acquire::Check-Valid-Until "false"' \
         --essential-hook='mkdir -p "$1/usr/local/share" && cp -r /usr/local/share/ca-certificates "$1/usr/local/share"' \
-        "${@:2}" trixie "$WORK/$1.part.tar"
+        "${@:2}" forky "$WORK/$1.part.tar"
     mv "$WORK/$1.part.tar" "$WORK/$1.tar"
 }
 
@@ -131,12 +131,17 @@ prepare)
     (cd "$ROOT" && exec_as_mapped_root sh -c 'tar x && mkdir -p dev project lab tools state') <"$WORK/$NAME.tar"
     ;;
 image)
-    download_debian base
-    install -m 644 "$WORK/base.tar" "$ROOT/base.tar"
+    # The lab cannot rely on a registry, so it makes its own images with Python and with Rust.
+    download_debian python --include=ca-certificates,python3-venv
+    install -m 644 "$WORK/python.tar" "$ROOT/python.tar"
+    tar --create --file "$ROOT/rust.tar" --directory "$(rustc --print sysroot)" --owner 0 --group 0 \
+        --transform 's|^|usr/local/rustup/toolchains/lab/|S' bin lib
     run_online bash -ec '
-        podman image exists trixie || podman import --quiet --change ENV=PATH=/usr/sbin:/usr/bin /base.tar trixie
+        podman image exists python || podman import --quiet --change ENV=PATH=/usr/sbin:/usr/bin /python.tar python
+        podman image exists rust || podman import --quiet /rust.tar rust
         cd /project
-        podman build --isolation chroot --network host --file deploy/Containerfile --build-arg BASE=localhost/trixie --tag quiesce .
+        podman build --isolation chroot --network host --file deploy/Containerfile \
+            --build-arg BASE=localhost/python --build-arg RUST=localhost/rust --tag quiesce .
         # The command for the machine of the operator.
         rm -rf /opt/quiesce /opt/quiesce.part
         cp -a "$(podman image mount quiesce)/opt/quiesce" /opt/quiesce.part

@@ -109,11 +109,11 @@ start_machine() {
 version = 2
 [plugins."io.containerd.grpc.v1.cri"]
 sandbox_image = "$OPEN_REGISTRY/pause:1"
-disable_cgroup = true
 disable_apparmor = true
 restrict_oom_score_adj = true
 cni = {bin_dir = "/usr/lib/cni", conf_dir = "/state/$name/cni"}
 registry = {config_path = "/state/$name/hosts"}
+containerd.runtimes.runc = {runtime_type = "io.containerd.runc.v2", options = {BinaryName = "/lab/runtime.sh"}}
 END
     cat >$name/kubelet.yaml <<END
 apiVersion: kubelet.config.k8s.io/v1beta1

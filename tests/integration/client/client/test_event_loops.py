@@ -18,7 +18,7 @@ _ADDRESS = "127.0.0.1:1"
 
 
 def test_job_can_be_awaited_in_a_later_loop(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def report_progress(*_args: object, **_options: object) -> AsyncGenerator[JobProgress, None]:
+    async def report_progress(*_args: object, **_options: object) -> AsyncGenerator[JobProgress]:
         for state in (JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED):
             yield JobProgress(job_id="1", job=Job(id="1", state=state))
 

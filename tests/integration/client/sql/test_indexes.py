@@ -67,7 +67,7 @@ UNCONVERTED_VALUES: dict[str, list[Any]] = {
 def run_or_refuse(database: DatabaseAccess, text: str, *values: Any) -> str | None:
     try:
         return repr([dict(row) for row in run_query(database, parse_statement(text, parameters=Parameters(values)))])
-    except (StatementNotSupported, UnfitValue):
+    except StatementNotSupported, UnfitValue:
         return None
 
 

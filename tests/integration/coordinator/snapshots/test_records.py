@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import pytest
 from msgspec.structs import replace
@@ -64,7 +64,6 @@ from tests.support.repository.stores import HangingMount
 from tests.support.virtual_time import ThreadGate
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(120)]
-Result = TypeVar("Result")
 NO_CONTEXT: Any = None
 
 
@@ -79,7 +78,7 @@ class ServedRepositories:
     service: SnapshotRecordsService
     address: str
 
-    async def read(self, action: Callable[[ServedDatabase], Result], snapshot_id: str = "latest") -> Result:
+    async def read[Result](self, action: Callable[[ServedDatabase], Result], snapshot_id: str = "latest") -> Result:
         """Call `action` with database `world`, as the blocking client gives it."""
 
         def open_and_call() -> Result:

@@ -118,7 +118,7 @@ def test_replaced_google_key_needs_no_restart(cloud: FakeCloud, file: str) -> No
         content = {"type": "service_account", "private_key": pem, "private_key_id": "1", "client_email": account}
         Path(file).write_text(json.dumps(content))
         token = store.get("a").decode()
-        assert jwt.decode(token, key.public_key(), ["RS256"])["iss"] == account
+        assert jwt.decode(token, jwt.Key.load(key.public_key(), "RS256"), ["RS256"])["iss"] == account
         cloud.revoked_token = token
 
 

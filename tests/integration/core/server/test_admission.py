@@ -90,7 +90,7 @@ class ServerFixture:
         self.reader = self.server.pools.reader
         records_pb2_grpc.add_RecordsServicer_to_server(self.records, self.intake.as_server)
 
-    async def __aenter__(self) -> "ServerFixture":
+    async def __aenter__(self) -> ServerFixture:
         self.port = await self.server.start(["quiesce.v1.Records"])
         self.channel = open_channel(f"127.0.0.1:{self.port}")
         self.stub = records_pb2_grpc.RecordsStub(self.channel)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextlib
+import re
 import ssl
 import tempfile
 from collections.abc import Mapping, Sequence
@@ -31,7 +32,7 @@ from quiesce_core.server.certificate_chains import get_common_name
 from quiesce_core.server.certificates import read_daemon_expiry
 from quiesce_core.server.daemon_certificate import DaemonCertificate, get_process_certificate
 from quiesce_core.server.server import RpcServer
-from quiesce_core.server.signed_tokens import sign_token, verify_token
+from quiesce_core.server.signed_tokens import diagnose_key_pair, sign_token, verify_token
 from quiesce_core.server.tls import read_certificate_expiry
 from tests.support.company_certificates import CompanyCertificate, Profile, create_root
 
@@ -405,10 +406,16 @@ def test_chain_in_reverse_order_is_explained(issuer_key: str, tmp_path: Path) ->
             load(directory)
 
 
-@pytest.mark.parametrize(("trait", "cause"), [("sha1", "signed with SHA-1"), ("short rsa", "its key is too short")])
+@pytest.mark.parametrize(("trait", "cause"), [("sha1", "signed with SHA-?1"), ("short rsa", "its key is too short")])
 def test_weak_certificate_is_not_reported_as_a_mismatch(trait: str, cause: str, tmp_path: Path) -> None:
-    with pytest.raises(FileUnusable, match=cause):
-        DaemonCertificate(install(SetUp(leaf=[trait]), tmp_path))
+    # Some versions of OpenSSL refuse to load a weak signature. With the others, the daemon's own check reports it.
+    try:
+        certificate = DaemonCertificate(install(SetUp(leaf=[trait]), tmp_path))
+    except FileUnusable as error:
+        message = str(error)
+    else:
+        message = diagnose_key_pair(certificate.load_key_pair(), certificate.authorities.load_certificates())
+    assert re.search(cause, message, re.IGNORECASE), message
 
 
 def test_server_with_another_name_cannot_issue_a_daemon_certificate(tmp_path: Path) -> None:
@@ -526,7 +533,8 @@ def test_malformed_and_oversized_chains_are_refused(tmp_path: Path) -> None:
     assert x509.load_der_x509_certificate(base64.b64decode(encoded_leaf)).subject.rfc4514_string() == "CN=daemon"
 
     def verify(**changes: object) -> None:
-        token = jwt.encode({"exp": 1 << 40}, (directory / "tls.key").read_bytes(), "ES256", headers=header | changes)
+        key = jwt.Key.load((directory / "tls.key").read_bytes(), "ES256")
+        token = jwt.encode({"exp": 1 << 40}, key, headers=header | changes)
         verify_token(token, (directory / "ca.crt").read_bytes())
 
     verify(intermediates=header["intermediates"] * DAEMON_TOKEN_INTERMEDIATES)

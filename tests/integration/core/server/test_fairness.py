@@ -63,7 +63,7 @@ class EndlessServer(grpc.GenericRpcHandler):
         self._channels = AsyncExitStack()
         self._batched_methods = batched_methods
 
-    async def __aenter__(self) -> "EndlessServer":
+    async def __aenter__(self) -> EndlessServer:
         self.address = f"127.0.0.1:{await self.rpc.start([], batched_methods=self._batched_methods)}"
         self.channel = await self.connect()
         return self

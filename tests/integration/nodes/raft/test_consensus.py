@@ -81,7 +81,7 @@ async def test_a_follower_names_the_leader_and_a_transfer_changes_it(tmp_path):
         # A proposal that arrives during the transfer is either appended or redirected, but never dropped.
         try:
             await leader.consensus.propose(command("b"), timeout_s=5)
-        except (NotLeader, NoLeader):
+        except NotLeader, NoLeader:
             await group.write("b")
         assert await done == follower.id
         assert await group.leader() is follower

@@ -88,7 +88,7 @@ class RegisterWorkload:
                 node = raw.any_node()
                 try:
                     answer = await by_hand(raw.get(node, DATABASE, keys, STALE))
-                except (DefiniteFailure, Indeterminate):
+                except DefiniteFailure, Indeterminate:
                     recorder.count("stale read", "failed")
                     continue
                 recorder.count("stale read", "ok")

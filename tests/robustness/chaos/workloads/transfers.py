@@ -99,7 +99,7 @@ class BankWorkload:
                 floor = recorder.floor if consistency == LINEARIZABLE else 0
                 try:
                     batches = await by_hand(raw.scan(node, bank.database, consistency))
-                except (DefiniteFailure, Indeterminate):
+                except DefiniteFailure, Indeterminate:
                     recorder.count("audit", "failed")
                     continue
                 except QuiesceError as error:
@@ -119,7 +119,7 @@ class BankWorkload:
                 floor = recorder.floor
                 try:
                     batches = await by_client(_all(client, bank.database))
-                except (DefiniteFailure, Indeterminate):
+                except DefiniteFailure, Indeterminate:
                     recorder.count("audit", "failed")
                 else:
                     self._take(bank, name, batches, floor)
@@ -144,7 +144,7 @@ async def _transfer(bank: Bank, way: WorkloadClient, rng: Random) -> tuple[str, 
     giver, taker = rng.sample(bank.accounts, 2)
     try:
         found, _ = await way.get(bank.database, [giver, taker])
-    except (DefiniteFailure, Indeterminate):
+    except DefiniteFailure, Indeterminate:
         return "failed", 0
     amount = rng.randrange(1, 50)
     transfer = Transfer(len(bank.transfers), giver, taker, amount)

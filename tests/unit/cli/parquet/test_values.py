@@ -74,7 +74,7 @@ def is_same(exported: Any, stored: Any) -> bool:
         case dict(), dict():
             return exported.keys() == stored.keys() and all(is_same(exported[key], stored[key]) for key in stored)
         case list(), list():
-            return len(exported) == len(stored) and all(map(is_same, exported, stored))
+            return len(exported) == len(stored) and all(map(is_same, exported, stored, strict=True))
         case list() | set(), set():
             return len(exported) == len(stored) and all(any(is_same(a, b) for a in exported) for b in stored)
         case (bool(), _) | (_, bool()):

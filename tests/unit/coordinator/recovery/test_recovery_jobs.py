@@ -69,7 +69,7 @@ class ScriptedRecoveries(InProcessCluster):
     async def choose_snapshot(self, request: RecoverRequest, *_: object) -> None:
         request.snapshot_id = request.snapshot_id or f"s{next(self._ids)}"
 
-    async def run(self, job: Job, document: object, stop: asyncio.Future[str]) -> AsyncGenerator[JobProgress, None]:
+    async def run(self, job: Job, document: object, stop: asyncio.Future[str]) -> AsyncGenerator[JobProgress]:
         queue: asyncio.Queue[Job | Recovery | JobProgress | None] = asyncio.Queue()
         assert not job.id or PRINCIPAL.get() == OWN_WORK
         self.attempts.append((copy.deepcopy(job), queue))

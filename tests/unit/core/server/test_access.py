@@ -176,9 +176,8 @@ def test_invalid_signed_tokens_are_refused(certificates: Path) -> None:
     authority = (certificates / "ca.crt").read_bytes()
     token = signed_tokens.sign_token(directory / "tls.crt", directory / "tls.key")
     header = jwt.get_unverified_header(token)
-    stolen = jwt.encode(
-        {"exp": int(time.time()) + 60}, ec.generate_private_key(ec.SECP256R1()), "ES256", headers={"x5c": header["x5c"]}
-    )
+    other_key = jwt.Key.load(ec.generate_private_key(ec.SECP256R1()), "ES256")
+    stolen = jwt.encode({"exp": int(time.time()) + 60}, other_key, headers={"x5c": header["x5c"]})
     unsigned = jwt.encode({"exp": int(time.time()) + 60}, None, "none", headers={"x5c": header["x5c"]})
     for wrong in (stolen, unsigned, "a.b.c", token[:-4] + "AAAA"):
         with pytest.raises(NotAuthenticated):

@@ -130,7 +130,7 @@ class FakeView:
     def get_database(self, _: str) -> db.Database:
         return self._database
 
-    def __enter__(self) -> "FakeView":
+    def __enter__(self) -> FakeView:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -381,10 +381,10 @@ class Model:
     records: dict[tuple[int, int], tuple[int, str]] = field(default_factory=dict)
     next: dict[int, int] = field(default_factory=lambda: dict.fromkeys(CLUSTERS.values(), 0))
 
-    def copy(self) -> "Model":
+    def copy(self) -> Model:
         return Model(dict(self.records), dict(self.next))
 
-    def after(self, operations: list[tuple[Any, ...]]) -> "Model | str":
+    def after(self, operations: list[tuple[Any, ...]]) -> Model | str:
         """Return the state after a batch, or the reason why it is refused."""
         state = self.copy()
         for kind, *what in operations:

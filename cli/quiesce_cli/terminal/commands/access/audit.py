@@ -30,7 +30,7 @@ def _parse_since_ms(text: str) -> int:
     except ValueError:
         try:
             return int(datetime.fromisoformat(text).timestamp() * 1000)
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             raise ValueError(f"`{text}` is neither a duration such as 7d nor a time such as 2026-12-20T10:00") from None
 
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from typing import TextIO
+from collections.abc import Callable
+from typing import Any, TextIO
 
 import click
 
@@ -20,7 +21,6 @@ from quiesce_cli.terminal.clients import connect_cluster
 from quiesce_cli.terminal.commands.access.audit import show_audit_log
 from quiesce_cli.terminal.commands.access.tokens import describe_lockout, tokens_group
 from quiesce_cli.terminal.options import (
-    Decorated,
     MutatingCommand,
     add_yes_option,
     cluster_option,
@@ -100,7 +100,7 @@ def _format_token(token: TokenInfo) -> str:
     return f"{token.id[:8]} {token.description}{expiry}"
 
 
-def _add_grant_options(function: Decorated) -> Decorated:
+def _add_grant_options[Decorated: Callable[..., Any]](function: Decorated) -> Decorated:
     """Add `--role` and `--database`."""
     role = click.option(
         "--role",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -33,7 +33,6 @@ from quiesce_cli.terminal.options import (
     NAMED_REPOSITORY,
     RATE,
     SECONDS,
-    Decorated,
     MutatingCommand,
     coordinator_option,
     names_option,
@@ -73,7 +72,7 @@ _BACKUP_OPTIONS = (
 )
 
 
-def add_backup_options(function: Decorated) -> Decorated:
+def add_backup_options[Decorated: Callable[..., Any]](function: Decorated) -> Decorated:
     """Add the options that `quiesce backup` and the policy commands share."""
     for option in reversed(_BACKUP_OPTIONS):
         function = option(function)

@@ -131,7 +131,7 @@ _STATEMENT_COLUMNS: list[Column[StatementSummary]] = [
     Column("time", "first_ms", format_time),
     Column("position", "first", ChangePosition.from_message, wide=True),
     Column("user"),
-    *(Column(name, right=True, wide=True) for name in ("created", "updated", "deleted")),
+    *(Column[StatementSummary](name, right=True, wide=True) for name in ("created", "updated", "deleted")),
     Column("change", "description"),
 ]
 _VERSION_COLUMNS: list[Column[RecordVersion]] = [

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from datetime import tzinfo
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import click
@@ -36,7 +36,6 @@ from quiesce_cli.terminal.options import (
     COUNT,
     NAMED_REPOSITORY,
     SECONDS,
-    Decorated,
     MutatingCommand,
     ParsedValue,
     add_yes_option,
@@ -44,8 +43,6 @@ from quiesce_cli.terminal.options import (
 )
 from quiesce_cli.terminal.output import Column, Output, pass_output
 from quiesce_core.base.advanced_option import AdvancedOption
-
-Result = TypeVar("Result")
 
 _SHOWN_RUNS = 3
 
@@ -177,7 +174,7 @@ _SPEC_OPTIONS = (
 )
 
 
-def _add_spec_options(function: Decorated) -> Decorated:
+def _add_spec_options[Decorated: Callable[..., Any]](function: Decorated) -> Decorated:
     """Add the options that `create` and `update` share. `_collect_settings` reads their values."""
     for option in reversed(_SPEC_OPTIONS):
         function = option(function)
@@ -213,7 +210,7 @@ def create_policy(output: Output, /, name: str, coordinator: str, wait: bool, **
     _print_changed_policy(output, policy, "created", report_protection(output, coordinator, policy, wait=wait))
 
 
-def _call_with_confirmation(
+def _call_with_confirmation[Result](
     output: Output, change: Callable[..., Result], print_preview: Callable[[], None] | None = None
 ) -> Result:
     """Make a change of policies. If the coordinator replies that it weakens one, ask the user and repeat it."""
@@ -498,7 +495,7 @@ def _get_zone(policy: Policy) -> tzinfo | None:
     """Return the policy's time zone, or None (local time) if that zone is not installed on this machine."""
     try:
         return ZoneInfo(policy.spec.schedule.zone or "UTC")
-    except (ZoneInfoNotFoundError, ValueError, OSError):
+    except ZoneInfoNotFoundError, ValueError, OSError:
         return None
 
 

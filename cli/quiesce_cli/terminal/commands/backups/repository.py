@@ -489,7 +489,7 @@ def verify_key_file(output: Output, repository: str, key_file: Path) -> None:
     is_recorded = True
     try:
         repository_keys.record_key_test(objects.inner, objects.keyring.slot, clock_ms())
-    except (RepositoryUnusable, RepositoryFull):
+    except RepositoryUnusable, RepositoryFull:
         is_recorded = False
         lines.append("The time of this test is not recorded, because this command cannot write to the repository.")
     json_form = {"id": parse_key_id(objects.keyring.slot), "works": True, "recorded": is_recorded}

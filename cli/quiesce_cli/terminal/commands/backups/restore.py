@@ -358,7 +358,7 @@ def _fetch_waiting_members(cluster: str, wait: DaemonStartWait) -> dict[int, str
     restored = (status for status in _fetch_statuses(client, addresses) if status.HasField("restored_by"))
     try:
         status = next(restored, None) or wait.call(partial(client.admin.status, address)).proto
-    except (AwaitingRestore, ClusterAwaitsRestore):
+    except AwaitingRestore, ClusterAwaitsRestore:
         # A waiting node tells its status to every caller who has a certificate.
         raise click.UsageError(
             "Nothing was restored. The waiting nodes have no users, so they cannot verify your token. Use the context "

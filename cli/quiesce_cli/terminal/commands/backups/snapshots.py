@@ -209,7 +209,7 @@ def show_snapshot(output: Output, snapshot_id: str, source: Source) -> None:
         impact = manifest.impact or {}
         if "drained" in impact:
             lines["Drained"] = format_drain_decision(bool(impact["drained"]), str(impact["drained_why"]))
-    except (AttributeError, KeyError, TypeError, ValueError):
+    except AttributeError, KeyError, TypeError, ValueError:
         # Other software may have written the manifest. These lines are optional, so leave them out.
         pass
     decision = _fetch_retention_decision(output, source, summary.id)

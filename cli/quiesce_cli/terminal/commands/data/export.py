@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import IO, Any, TypeVar
+from typing import IO, Any
 
 import click
 
@@ -43,8 +43,6 @@ from quiesce_core.orientdb.options import SECTIONS, parse_name_list
 from quiesce_core.records.scans import ExportClient, PointExportClient
 
 _SECTIONS = tuple(name.replace("_", "-") for name in SECTIONS)
-
-Report = TypeVar("Report")
 
 
 @click.command(name="export")
@@ -140,7 +138,7 @@ class _ExportedDatabase:
             output.print_message("Warning: the snapshot is encrypted, but the export is not.", unencrypted=True)
         return opened
 
-    async def export_from_cluster(self, export: Callable[[ExportClient], Awaitable[Report]]) -> Report:
+    async def export_from_cluster[Report](self, export: Callable[[ExportClient], Awaitable[Report]]) -> Report:
         async with AsyncClient(
             self.cluster, timeout=get_long_timeout_s(), follow_primary=False, **find_credentials(self.cluster)
         ) as client:

@@ -16,7 +16,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, replace
 from pathlib import Path
 from tempfile import TemporaryFile, gettempdir
-from typing import IO, Any, TypeVar
+from typing import IO, Any
 
 import click
 import msgspec
@@ -247,9 +247,6 @@ def _check_free_space(file: IO[bytes]) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
-Result = TypeVar("Result")
-
-
 @click.command(name="import", cls=MutatingCommand)
 @click.argument("file", type=click.Path(path_type=Path))
 @click.option(
@@ -343,7 +340,7 @@ def build_import_options(*, options: str = "", replace_empty: bool = False, **fl
     return replace(apply_flags(parse_import_options(options), flags), replace_empty=replace_empty)
 
 
-def run_cancellable(coroutine: Coroutine[Any, Any, Result]) -> Result:
+def run_cancellable[Result](coroutine: Coroutine[Any, Any, Result]) -> Result:
     """Run a coroutine to completion. SIGTERM cancels it like Ctrl-C, so that an unfinished import is cleaned up."""
 
     async def run_with_sigterm_handler() -> Result:
@@ -374,7 +371,7 @@ async def _import_locally(
             **find_credentials(cluster),
         ) as client:
             await client.raw.list_databases()
-    except (Unavailable, DeadlineExceeded):
+    except Unavailable, DeadlineExceeded:
         if not can_run_offline:
             raise
         output.print_message(
