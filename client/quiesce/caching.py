@@ -16,10 +16,11 @@ from __future__ import annotations
 
 import functools
 import os
-import threading
 from collections.abc import Awaitable, Callable, Hashable, Iterator
 from contextlib import contextmanager
 from typing import Any
+
+from quiesce.locks import InterruptSafeLock
 
 
 class _Load:
@@ -105,7 +106,7 @@ def _load_in_thread[Value](key: Hashable, get_or_load: Callable[[], Value]) -> V
     """Run `get_or_load`, but not while another thread runs it for the same key."""
     process_key = (os.getpid(), key)
     # The lock is reentrant because of signal handlers and finalizers.
-    load = _running_loads.setdefault(process_key, _Load(threading.RLock()))
+    load = _running_loads.setdefault(process_key, _Load(InterruptSafeLock()))
     with load.lock, _share_error(process_key, load):
         return get_or_load()
 

@@ -25,6 +25,7 @@ from quiesce import clocks
 from quiesce.durations import LOCAL_POLL_S
 from quiesce.errors import MonkeyPatched, UnsafeFork
 from quiesce.fork_handlers import fork_handlers
+from quiesce.locks import InterruptSafeLock
 
 # How long a fork waits for calls in other threads to finish.
 _CALL_WAIT_S = 1.0
@@ -66,7 +67,7 @@ class ProcessState:
 
     def __init__(self) -> None:
         # Held during a fork, so that no blocking call can start. Reentrant because of signal handlers and finalizers.
-        self.fork_lock = threading.RLock()
+        self.fork_lock = InterruptSafeLock()
         self.is_exiting = False
         # The process that started gRPC. Some servers fork without running Python's hooks, so only the PID is reliable.
         self._owner_pid: int | None = None
@@ -130,7 +131,7 @@ class ProcessState:
 
     def resume_child(self) -> None:
         """Separate the child from the threads and connections of its parent."""
-        self.fork_lock = threading.RLock()
+        self.fork_lock = InterruptSafeLock()
         self._leak_inherited_users()
 
     def prepare_exit(self) -> None:

@@ -19,6 +19,7 @@ from quiesce.client.lifecycle import ProcessLocal, process
 from quiesce.durations import CANCEL_GRACE_S, STOP_TIMEOUT_S
 from quiesce.errors import ClientClosed
 from quiesce.interrupts import repeat_ignored_interrupts
+from quiesce.locks import InterruptSafeLock
 
 
 class ClientLoop(asyncio.SelectorEventLoop):
@@ -139,7 +140,7 @@ class _RunningLoop:
         self._loop = ClientLoop()
         self._stop_requested = asyncio.Event()
         # Reentrant, because the garbage collector can run a finalizer at any point.
-        self._lock = threading.RLock()
+        self._lock = InterruptSafeLock()
         self._thread = threading.Thread(target=self._run_loop, name="quiesce-client", daemon=True)
         self._owner = weakref.ref(owner, lambda _: self._request_stop())
         repeat_ignored_interrupts()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import threading
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,6 +12,7 @@ import grpc.aio
 
 from quiesce.durations import CANCEL_GRACE_S
 from quiesce.limits import CHANNEL_OPTIONS
+from quiesce.locks import InterruptSafeLock
 from quiesce.rpc.credentials import Credentials, check_connection_allowed, resolve_credentials, uses_tls
 from quiesce.rpc.tls import DNS_NAME, TrustedAuthorities, read_system_authorities
 
@@ -24,7 +24,7 @@ _unapplied_defaults = {
     # Otherwise gRPC prints "Got goaway" when a server closes a connection.
     "GRPC_VERBOSITY": "ERROR",
 }
-_defaults_lock = threading.Lock()
+_defaults_lock = InterruptSafeLock()
 
 
 @contextlib.contextmanager

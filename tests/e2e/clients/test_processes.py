@@ -65,7 +65,9 @@ def run_program(
 ) -> tuple[int, str]:
     """Return the exit code and the output of a program. It runs with gRPC's defaults, unlike the tests."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith("GRPC_")}
-    environment["PYTHONPATH"] = os.pathsep.join(filter(None, (CLIENT_PACKAGES, str(ROOT))))
+    # These packages are compiled for this version of Python. Another one has its own.
+    client_packages = CLIENT_PACKAGES if python == sys.executable else ""
+    environment["PYTHONPATH"] = os.pathsep.join(filter(None, (client_packages, str(ROOT))))
     with subprocess.Popen(
         [python, *PYTHON_OPTIONS, file, name, cluster.addresses, cluster.coordinator_address],
         env=environment | variables,
@@ -157,6 +159,7 @@ def test_first_queries_share_their_setup(cluster: Cluster, name: str) -> None:
     [
         "interrupt_at_random_times",
         "interrupt_at_some_steps",
+        "interrupt_while_locking",
         "interrupt_garbage_collection",
         "interrupt_large_update",
         "cancel_large_update",

@@ -11,6 +11,7 @@ import pytest
 
 from dev.harness.waiting import until
 from quiesce.caching import cache_once, cached_attribute, load_in_task
+from quiesce.locks import InterruptSafeLock
 
 CALLERS = 8
 HANG_S = 30
@@ -49,7 +50,7 @@ def build_getter(request: pytest.FixtureRequest) -> Callable[[SlowSource], Calla
 def count_waiting_threads() -> int:
     """Count the threads that have found the running load, and wait for its lock."""
     frames = sys._current_frames().values()  # noqa: SLF001 - documented, despite its name
-    return sum(frame.f_code.co_name == "_load_in_thread" and "load" in frame.f_locals for frame in frames)
+    return sum(frame.f_code is InterruptSafeLock.__enter__.__code__ for frame in frames)
 
 
 def call_during_load(source: SlowSource, get_value: Callable[[], object]) -> Sequence[Future[object]]:

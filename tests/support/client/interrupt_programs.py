@@ -15,6 +15,7 @@ import warnings
 from collections.abc import Callable
 
 import quiesce
+from quiesce.locks import InterruptSafeLock
 
 PROGRAM, NODES, _ = sys.argv[1:]
 client = quiesce.Client(NODES, timeout=60)
@@ -74,6 +75,25 @@ def interrupt_at_random_times(count: int = 200) -> None:
 
 def interrupt_at_random_times_for_long() -> None:
     interrupt_at_random_times(2_000)
+
+
+def interrupt_while_locking() -> None:
+    """On Python 3.14, about half of these interrupts leave an ordinary lock locked."""
+    lock = InterruptSafeLock()
+
+    def lock_for_ever() -> None:
+        while True:
+            with lock:
+                pass
+
+    chance = random.Random(1)
+    signal.signal(signal.SIGALRM, signal.default_int_handler)
+    for _ in range(1_000):
+        try:
+            signal.setitimer(signal.ITIMER_REAL, chance.uniform(0.0001, 0.0003))
+            lock_for_ever()
+        except KeyboardInterrupt:
+            assert not lock.locked()
 
 
 def _interrupt_at_step(call: Callable[[], None], step: int) -> bool:

@@ -34,6 +34,7 @@ from quiesce.errors import (
 )
 from quiesce.indexing import KeyInterval
 from quiesce.limits import INDEX_PAGE_ENTRIES, INDEX_RANGES, MESSAGE_BYTES
+from quiesce.locks import InterruptSafeLock
 from quiesce.records import RID, RawRecord, arguments, encode_key
 from quiesce.records.schema import Schema
 from quiesce.sql.database_access import DatabaseView, IndexPage, ScannedRecord
@@ -152,7 +153,7 @@ class StatementThread:
         self._loop = asyncio.get_running_loop()
         self._executor = pool or ThreadPoolExecutor(1, "quiesce-statement")
         self._is_shared_pool = pool is not None
-        self._lock = threading.Lock()
+        self._lock = InterruptSafeLock()
         self._running: Future[Any] | None = None
         self._cancelled = False
         # The worker's thread id while a step is running, and otherwise None.

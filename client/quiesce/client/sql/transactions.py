@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import threading
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -28,6 +27,7 @@ from quiesce.client.sql.statements import (
 from quiesce.client.writes import check_batch
 from quiesce.durations import POLL_S, choose_pause_s
 from quiesce.errors import DuplicateKey, InvalidRequest, InvalidTransaction, NotApplied, TransactionAborted
+from quiesce.locks import InterruptSafeLock
 from quiesce.records import RID, CommandResult, Record, Row, arguments
 from quiesce.records.arguments import SqlParameters
 from quiesce.sql.execution import StatementResult, WriteStatement
@@ -65,7 +65,7 @@ class Transaction:
 
     def __init__(self, client: StatementClient, loop: CoroutineRunner, database: str) -> None:
         self._session = ScriptSession(ClientDatabase(client, loop, database))
-        self._lock = threading.Lock()
+        self._lock = InterruptSafeLock()
         # The commit error, if it may have been caused by a conflict with another client.
         self._conflict: NotApplied | None = None
         # For each new record, the engine's row and the dict returned to the caller, which the commit updates in place.
