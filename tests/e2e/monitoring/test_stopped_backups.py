@@ -231,11 +231,13 @@ def expire_coordinator_certificates(site: WatchedSite) -> Iterator[None]:
     coordinators = list_daemons(site.production, "coordinator")
     text = ConditionKind.CLUSTER_UNREACHABLE
     counts = {daemon: daemon.log.read_text().count(text) for daemon in coordinators}
-    issue_certificates(5 / DAY_S)
+    # The certificates must outlast the restart, even on a busy machine. A coordinator that has never read the policies
+    # raises another alarm, which `start_coordinators_without_cluster` tests.
+    issue_certificates(45 / DAY_S)
     # The coordinators' clock is hours ahead, so the new certificates have already expired for them. A running daemon
     # refuses such a renewal, and loads it only when it restarts.
     site.restart_coordinators()
-    until(lambda: all(daemon.log.read_text().count(text) > counts[daemon] for daemon in coordinators), 30, "expiry")
+    until(lambda: all(daemon.log.read_text().count(text) > counts[daemon] for daemon in coordinators), 60, "expiry")
     yield
     issue_certificates(365)
 

@@ -529,7 +529,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         breaks="a new index lacks the entries of a proposal that was lost",
         kill="pytest tests/integration/nodes/index_build/test_builder.py -k lost_step",
         where="quiesce_node.index_build.builder:IndexBuilder._propose_step",
-        changes={"propose,\n": "lambda: asyncio.gather(propose(), return_exceptions=True),\n"},
+        changes={"propose": "lambda: asyncio.gather(propose(), return_exceptions=True)"},
     ),
     Mutant(
         "index-build-spreads-damage",
@@ -911,7 +911,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         breaks="a collector deletes the packs of a concurrent copy",
         kill="pytest tests/integration/core/repository/test_copying.py -k concurrent_copy",
         where="quiesce_core.repository.maintenance.copying:copy_snapshot",
-        changes={"writer_lease.abandon()": "writer_lease.release()"},
+        changes={"registration.abandon()": "registration.release()"},
     ),
     Mutant(
         "follower-keeps-no-log-for-absent-node",
