@@ -27,7 +27,8 @@ python=
 for candidate in ${PYTHON:-} python3 "python$python_version"; do
     # Run each candidate: version managers put commands on the PATH for versions that they cannot start.
     if [[ $("$candidate" --version 2>/dev/null) == "Python $python_version."* ]]; then
-        python=$(command -v "$candidate")
+        # A version manager's link may be in a home directory, where the daemons of other users cannot follow it.
+        python=$("$candidate" -c 'import os, sys; print(os.path.realpath(sys.executable))')
         break
     fi
 done
