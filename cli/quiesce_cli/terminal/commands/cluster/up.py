@@ -38,7 +38,7 @@ from quiesce.errors import (
     QuiesceError,
 )
 from quiesce.text import format_amount
-from quiesce.v1.conditions_pb2 import GetHealthRequest
+from quiesce.v1.conditions_pb2 import GetHealthRequest, HealthReport
 from quiesce.v1.node_pb2 import NodeRole, NodeStatus, ServingState
 from quiesce_cli.context_file import write_contexts
 from quiesce_cli.terminal.child_command import QUIESCE_COMMAND
@@ -485,13 +485,22 @@ def _is_node_ready(status: NodeStatus) -> bool:
 
 async def _wait_for_coordinator(layout: ClusterLayout) -> None:
     # Imported here because a node that awaits a restore imports this module, and should start quickly.
+    from quiesce_coordinator.cluster_state.leadership import TTL_MS
+    from quiesce_coordinator.health.conditions import ConditionKind
     from quiesce_coordinator.health.report import ask_coordinators
 
     async with AsyncCoordinator(layout.coordinator, timeout=QUICK_TIMEOUT_S, **get_daemon_credentials()) as coordinator:
         await retry(lambda: coordinator.backups.list(limit=1), QuiesceError, max_pause_s=POLL_S)
-    # The coordinator first looked at the nodes before their election. Without a refresh, the status page would report
-    # that there is no leader until the coordinator looks again.
-    await ask_coordinators(layout.coordinator, get_daemon_credentials(), GetHealthRequest(refresh=True))
+
+    async def can_run_jobs() -> bool:
+        report = await ask_coordinators(layout.coordinator, get_daemon_credentials(), GetHealthRequest(refresh=True))
+        if not isinstance(report, HealthReport):
+            return False
+        return all(condition.kind != ConditionKind.NO_COORDINATOR for condition in report.conditions)
+
+    # The coordinator first looked at the nodes before their election, and may not have its leader lease yet. Without a
+    # refresh, the status page would report both as errors. An error that outlasts a lease is real, and must be shown.
+    await poll_until(can_run_jobs, POLL_S, timeout_s=TTL_MS / 1000)
 
 
 def build_daemon_commands(
