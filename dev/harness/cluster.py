@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import functools
 import itertools
@@ -28,9 +27,6 @@ from quiesce.errors import AwaitingReplacement, MembershipChangeRefused, Quiesce
 from quiesce.rpc import tls
 from quiesce.rpc.credentials import Credentials
 from quiesce.v1 import node_pb2
-from quiesce.v1.conditions_pb2 import GetHealthRequest, HealthReport
-from quiesce_coordinator.health.conditions import ConditionKind
-from quiesce_coordinator.health.report import ask_coordinators
 from quiesce_core.base.leases import LEARNER_BACKUP_LEVEL, is_in_service
 from quiesce_core.server import signed_tokens
 from quiesce_core.server.certificates import create_authority, issue_certificate
@@ -187,7 +183,7 @@ class RunningCluster:
         """Wait until every running node serves, and all agree on a leader."""
         with self.client(timeout_s=2) as client:
 
-            def serving() -> bool:
+            def all_serve() -> bool:
                 self.check_alive()
                 running = [node for node, daemon in self.nodes.items() if daemon.running]
                 states = [self.status(node, client) for node in running]
@@ -199,7 +195,7 @@ class RunningCluster:
                     and known[0].leader_id != 0
                 )
 
-            until(serving, timeout_s, "every node serves, and has the same leader")
+            until(all_serve, timeout_s, "every node serves, and has the same leader")
 
     def wait_until_lost(self, node: int) -> type[QuiesceError]:
         """Wait until a node waits for `quiesce nodes replace`, and return the error that has stopped it."""
@@ -374,18 +370,7 @@ class Cluster(RunningCluster):
         self.wait_until_preferred(node)
 
     def wait_until_preferred(self, node: int) -> None:
-        """Wait until a backup would read a node. The coordinator connects to a new process up to a second late."""
-
-        def is_connected() -> bool:
-            # The preview cannot show this, because other nodes relay its calls. A backup needs a direct connection.
-            request = GetHealthRequest(refresh=True)
-            report = asyncio.run(ask_coordinators(self.coordinator_address, self.credentials, request))
-            if not isinstance(report, HealthReport):
-                return False
-            return not any(
-                condition.kind == ConditionKind.NODE_DOWN and condition.subject == str(node)
-                for condition in report.conditions
-            )
+        """Wait until a backup would read a node."""
 
         def is_preferred() -> bool:
             with contextlib.suppress(QuiesceError):
@@ -394,19 +379,18 @@ class Cluster(RunningCluster):
 
         with self.backups() as backups:
             until(is_preferred, 60, f"a backup would read node {node}")
-        until(is_connected, 60, f"the coordinator has connected to node {node}")
 
     def promote(self, node: int, client: Client, timeout_s: float = 60) -> None:
         """Give a learner its vote as soon as it may have it."""
 
-        def promoted() -> bool:
+        def try_promote() -> bool:
             self.check_alive()
             with contextlib.suppress(MembershipChangeRefused):
                 client.admin.promote_node(node)
                 return True
             return False
 
-        until(promoted, timeout_s, f"node {node} has caught up")
+        until(try_promote, timeout_s, f"node {node} has caught up")
 
     def shrink(self, node: int, client: Client) -> type[QuiesceError] | None:
         """Remove a node that runs, and return the error with which it ended."""
@@ -430,14 +414,14 @@ class Cluster(RunningCluster):
         """Wait until every node waits for a snapshot, and the coordinators take requests."""
         with self.client(timeout_s=2) as client:
 
-            def awaiting() -> bool:
+            def all_await_restore() -> bool:
                 self.check_alive()
                 states = [self.status(node, client) for node in self.nodes]
                 return all(
                     state is not None and state.serving == node_pb2.SERVING_STATE_AWAITING_RESTORE for state in states
                 )
 
-            until(awaiting, timeout_s, "every node awaits a restore")
+            until(all_await_restore, timeout_s, "every node awaits a restore")
         self.wait_for_coordinators()
 
     def wait_for_coordinators(self) -> None:

@@ -238,9 +238,23 @@ class ConnectionPool(ProcessLocal):
         old = self._by_address[address]
         if clocks.monotonic() - old.opened_s < self.compute_probe_timeout_s(address) * 2**old.stalled_predecessors:
             return
+        await self._replace_connection(old)
+
+    async def reconnect_if_failed(self, address: str) -> None:
+        """Let the next call try a server again, even if the last attempt to connect has just failed.
+
+        Otherwise gRPC repeats the old error until its backoff ends, although the server may have returned. Only rare
+        calls should use this, because the backoff protects the server.
+        """
+        self.check_usable()
+        old = self._by_address.get(address)
+        if old is not None and old.channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
+            await self._replace_connection(old)
+
+    async def _replace_connection(self, old: Connection) -> None:
         is_stalled = old.channel.get_state() is grpc.ChannelConnectivity.CONNECTING
-        self._retired.append(self._by_address.pop(address))
-        new = self.get_connection(address)
+        self._retired.append(self._by_address.pop(old.address))
+        new = self.get_connection(old.address)
         new.round_trip_s = old.round_trip_s
         # The key may be one that has just been found to work.
         new.affinity = ServerAffinity(old.affinity.key)

@@ -290,21 +290,23 @@ class DaemonAdmin(AsyncAdmin):
     async def _call_node[ResponseT: Message](
         self, node_id: int, call: RpcCall[ResponseT], timeout_s: float
     ) -> ResponseT:
-        return await self._calls.connections.call(await self._resolve_node_address(node_id), call, timeout_s)
+        return await self._calls.connections.call(await self._prepare_direct_route(node_id), call, timeout_s)
 
-    async def _resolve_node_address(self, node_id: int) -> str:
-        """Return a member's own address. Daemons need a direct route, because internal calls are never relayed."""
+    async def _prepare_direct_route(self, node_id: int) -> str:
+        """Return a member's own address, ready for a call. Internal calls are never relayed."""
         members = self._calls.router.members
         if node_id not in members:
             members = {member.node_id: member.address for member in (await self.members()).members}
         if node_id not in members:
             raise UnknownNode(node_id=node_id, known=", ".join(map(str, sorted(members))))
+        # The caller may have learned through a relay that a node has restarted, before this client has reconnected.
+        await self._calls.connections.reconnect_if_failed(members[node_id])
         return members[node_id]
 
     async def _stream_from_node[ResponseT: Message](
         self, node_id: int, call: RpcCall[ResponseT], idle_s: float
     ) -> AsyncIterator[ResponseT]:
-        address = await self._resolve_node_address(node_id)
+        address = await self._prepare_direct_route(node_id)
         async with contextlib.aclosing(self._calls.connections.stream(address, call, idle_s)) as responses:
             async for response in responses:
                 yield response

@@ -29,7 +29,7 @@ from tests.support.e2e.backup import wait_until_drainable
 from tests.support.e2e.metrics import value
 from tests.support.e2e.people import DATABASE, contents, make_database, person, write_people
 from tests.support.e2e.raw import blocking_channel
-from tests.support.e2e.replicas import ask_coordinator, backup, flip_silently, reconnect_coordinator
+from tests.support.e2e.replicas import ask_coordinator, backup, flip_silently
 
 PEOPLE = 3_000
 
@@ -166,7 +166,6 @@ def test_diverged_replica_stays_out_of_service_until_it_agrees(cluster: Cluster,
     assert not any(b"Qerson" in body for _, body in right.values())
 
     # Each backup reports it again, and drains no further replica.
-    reconnect_coordinator(cluster)
     answer, third = backup(cluster)
     assert answer.failure is NodesDiverged
     assert (third["backup"]["diverged_nodes"], third["backup"]["drained"]) == ([chosen], False)
@@ -189,7 +188,6 @@ def test_diverged_replica_stays_out_of_service_until_it_agrees(cluster: Cluster,
         until(
             lambda: not client.admin.status(chosen).proto.scrub.damage, 120, "its verification finds no damage any more"
         )
-    reconnect_coordinator(cluster)
     touch(cluster, people[8], 4)
     answer, _ = backup(cluster)
     assert answer.code == 0, answer.error

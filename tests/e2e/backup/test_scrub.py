@@ -18,7 +18,7 @@ from quiesce_coordinator.health.conditions import ConditionKind
 from tests.support.e2e.backup import wait_until_drainable
 from tests.support.e2e.metrics import value
 from tests.support.e2e.people import DATABASE, check_all, contents, hammer, make_database, person
-from tests.support.e2e.replicas import backup, flip_silently, reconnect_coordinator, restored_contents
+from tests.support.e2e.replicas import backup, flip_silently, restored_contents
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -49,7 +49,6 @@ def test_damage_that_two_replicas_share_reaches_no_snapshot(tmp_path: Path) -> N
         for node in (1, 3):
             flip_silently(cluster, node, client.raw.get_definition(DATABASE).id, people[7])
         lead(cluster, client, 1)
-        reconnect_coordinator(cluster)
 
         # The page has no write. So the damaged replica takes it from the base, and the others start no worker.
         wait_until_drainable(cluster)
@@ -100,7 +99,6 @@ def test_scrub_names_the_damaged_replica_and_no_other(tmp_path: Path) -> None:
 
         # Neither the archive nor the next snapshot, which needs the damaged page, gets the record.
         client.database(DATABASE).write([update(people[8], {"@class": "Person", **person(8, seen=1)})])
-        reconnect_coordinator(cluster)
         wait_until_restorable(cluster)
         query = ("console", "--at", "end", "--repository", str(cluster.repository), "--database", DATABASE)
         shown = quiesce(*query, script=f"SELECT FROM [{people[7]}, {people[8]}]")
@@ -115,6 +113,5 @@ def test_scrub_names_the_damaged_replica_and_no_other(tmp_path: Path) -> None:
             flip_silently(cluster, node, database_id, people[7])
         wait_for_report(cluster, lambda report: not list_damaged(report), "the scrub finds nothing")
         until(lambda: not any(client.admin.status(node).proto.scrub.damage for node in (2, 3)), 120, "on both nodes")
-        reconnect_coordinator(cluster)
         assert backup(cluster)[0].code == 0
         cluster.wait_until_serving()

@@ -18,6 +18,7 @@ import pytest
 from dev.harness.waiting import async_until
 from quiesce.client import AsyncClient
 from quiesce.errors import NodeOverloaded, NotLeader, QuiesceError, WrongCluster, build_error_from_reason
+from quiesce.internal.v1 import checkpoints_pb2, checkpoints_pb2_grpc
 from quiesce.internal.v1.peer_pb2 import Command, Outcome
 from quiesce.v1 import databases_pb2, databases_pb2_grpc, node_pb2, node_pb2_grpc, records_pb2, records_pb2_grpc
 from quiesce_core.schema.compiled_schema import CompiledSchema
@@ -130,6 +131,7 @@ class ScriptedNode:
         records_pb2_grpc.add_RecordsServicer_to_server(_Records(self), server.grpc)
         node_pb2_grpc.add_NodeServicer_to_server(NodeService(self), server.grpc)
         databases_pb2_grpc.add_DatabasesServicer_to_server(_Databases(self), server.grpc)
+        checkpoints_pb2_grpc.add_CheckpointsServicer_to_server(_Checkpoints(), server.grpc)
         self.address = f"127.0.0.1:{await server.start([])}"
         self._server = server
 
@@ -302,6 +304,11 @@ class _Records(_Services, records_pb2_grpc.RecordsServicer):
             await asyncio.sleep(60)
         finally:
             self._node.views -= 1
+
+
+class _Checkpoints(checkpoints_pb2_grpc.CheckpointsServicer):
+    async def CheckRepository(self, request: Any, context: Any) -> Any:  # noqa: N802
+        return checkpoints_pb2.CheckRepositoryResponse()
 
 
 class _Databases(_Services, databases_pb2_grpc.DatabasesServicer):

@@ -61,10 +61,3 @@ def flip_silently(cluster: Cluster, node: int, database_id: int, rid: RID) -> No
     engine.sync()
     engine.close()
     cluster.nodes[node].start()
-
-
-def reconnect_coordinator(cluster: Cluster) -> None:
-    """Restart the coordinator. Otherwise it may connect to a restarted node only after the next backup has begun."""
-    cluster.coordinator.stop()
-    cluster.coordinator.start()
-    cluster.wait_for_coordinators()

@@ -13,8 +13,16 @@ import pytest
 from dev.harness.tunnels import Tunnel
 from dev.harness.waiting import async_until
 from quiesce import AsyncClient, AsyncCoordinator, create
-from quiesce.errors import AwaitingRestore, CoordinatorNotLeader, NodeOverloaded, NoRouteToNode, OutOfService
+from quiesce.errors import (
+    AwaitingRestore,
+    CoordinatorNotLeader,
+    NodeOverloaded,
+    NoRouteToNode,
+    OutOfService,
+    Unavailable,
+)
 from quiesce.v1 import node_pb2, policies_pb2, policies_pb2_grpc
+from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.server.server import RpcServer
 from tests.support.client.scripted_servers import ScriptedServers, discover_routes, refuse
 
@@ -129,6 +137,18 @@ async def test_status_of_another_node_is_not_accepted(cluster: ScriptedServers, 
         assert (await client.admin.status(1)).node_id == 1
         with pytest.raises(NoRouteToNode, match=r"node 2 at 127\.0\.0\.1:2"):
             await client.admin.status(2)
+
+
+async def test_daemon_calls_a_restarted_node_without_waiting_for_the_backoff(cluster: ScriptedServers) -> None:
+    """A backup that learns through a relay that a node has returned calls that node at once."""
+    node = cluster.nodes[2]
+    async with DaemonClient(cluster.addresses, timeout=60) as client:
+        for _ in range(5):
+            await node.stop()
+            with pytest.raises(Unavailable):
+                await client.admin.check_repository(node.node_id, "/backups", timeout_s=60)
+            await node.start()
+            await client.admin.check_repository(node.node_id, "/backups", timeout_s=60)
 
 
 async def test_coordinator_client_does_not_follow_a_leader_address_that_it_was_not_given() -> None:
