@@ -41,7 +41,7 @@ elif ! "$python" -c 'import venv, ensurepip' >/dev/null 2>&1; then
     lacks "the module venv of Python $python_version" "apt-get install python$python_version-venv"
 fi
 
-# A cargo from before the edition 2024 cannot parse Cargo.toml, so it would not report the version that it requires.
+# Cargo checks its version too, but only after the dependencies have been installed, and without naming the remedy.
 [[ $(<core/native/Cargo.toml) =~ rust-version\ =\ \"1\.([0-9]+) ]]
 required_minor=${BASH_REMATCH[1]}
 # If cargo is installed but fails, as with a rustup that has no toolchain, its own message has the remedy.

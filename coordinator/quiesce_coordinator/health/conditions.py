@@ -245,6 +245,8 @@ BLINDING_KINDS = frozenset(
         ConditionKind.STATE_UNKNOWN,
     )
 )
+# While one of these conditions holds, some checks cannot run, so a health report may be incomplete.
+INCOMPLETE_REPORT_KINDS = BLINDING_KINDS | {ConditionKind.NO_COORDINATOR}
 
 
 @dataclass(frozen=True, slots=True)

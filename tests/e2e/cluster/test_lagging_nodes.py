@@ -120,10 +120,10 @@ def test_follower_behind_a_broken_link_leaves_the_rotation(
 def test_without_a_quorum_no_node_is_ready_but_status_and_stale_reads_work(
     cluster: LinkedCluster, client: Client, rid: RID
 ) -> None:
-    # A write is acknowledged before the followers learn that it is committed, so their stale reads could miss it.
     def read_applied_indexes() -> list[int]:
         return [client.admin.status(address).proto.applied_index for address in cluster.members.values()]
 
+    # A write is acknowledged before the followers learn that it is committed, so their stale reads could miss it.
     written_index = max(read_applied_indexes())
     until(lambda: min(read_applied_indexes()) >= written_index, description="all nodes have applied the record")
     for node in cluster.members:

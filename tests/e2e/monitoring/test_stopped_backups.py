@@ -21,7 +21,7 @@ import pytest
 from dev.harness.daemon import Daemon
 from dev.harness.waiting import PATIENCE, until
 from quiesce.text import clock_ms
-from quiesce_coordinator.health.conditions import BLINDING_KINDS, ConditionKind
+from quiesce_coordinator.health.conditions import INCOMPLETE_REPORT_KINDS, ConditionKind
 from quiesce_core.repository.keys.keys import CLUSTER_LABEL, create_repository, generate_key
 from quiesce_core.server.certificates import issue_certificate
 from tests.e2e.conditions.condition_cases import add_startup_code, get_host, list_daemons
@@ -41,7 +41,8 @@ HOURLY_POLICIES = ("healthy", "paused", "deleted", "dropped", *DIRECTORY_POLICIE
 _DELIVERY_S = 120
 # The test waits so long for a heartbeat that must not come. A slow machine cannot make this fail.
 _SILENCE_S = 15
-# A certificate that is meant to expire must outlast the restart of its coordinator, even on a busy machine.
+# This is in effect the timeout for restarting the coordinators, because their certificates must outlast the restart.
+# The test cannot choose the moment of expiry afterwards, since the nodes use the real clock.
 _CERTIFICATE_LIFETIME_S = 45
 # Python runs this at the start of the coordinators. They notice a change of the clock soon, and end alerts at once.
 _ADJUSTABLE_CLOCK = build_wrong_clock_code("int(pathlib.Path({offset_file!r}).read_bytes())")
@@ -247,7 +248,7 @@ def expire_coordinator_certificates(site: WatchedSite) -> Iterator[None]:
     # A coordinator that has never read the policies raises another alarm, which `start_coordinators_without_cluster`
     # tests. If this wait times out, the certificates expired during the restart.
     until(
-        lambda: site.is_free_of({(kind, "") for kind in (*BLINDING_KINDS, ConditionKind.NO_COORDINATOR)}),
+        lambda: site.is_free_of({(kind, "") for kind in INCOMPLETE_REPORT_KINDS}),
         _CERTIFICATE_LIFETIME_S / PATIENCE,
         "both coordinators read the policies before their certificates expire",
     )

@@ -9,7 +9,7 @@ from quiesce.text import format_duration, format_protection
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_STANDBY
 from quiesce.v1.conditions_pb2 import HealthReport
 from quiesce_cli.terminal.doctor import Diagnosis
-from quiesce_coordinator.health.conditions import BLINDING_KINDS, Condition, ConditionKind, Severity, Topic
+from quiesce_coordinator.health.conditions import INCOMPLETE_REPORT_KINDS, Condition, ConditionKind, Severity, Topic
 from quiesce_coordinator.health.rules import find_conditions
 from quiesce_coordinator.health.state import HealthState
 
@@ -35,9 +35,7 @@ def diagnose_cluster(report: HealthReport) -> Iterator[Diagnosis]:
     because it could not be checked.
     """
     conditions = list(map(Condition.from_message, report.conditions))
-    # These conditions mean that some checks could not run.
-    incomplete_kinds = {*BLINDING_KINDS, ConditionKind.NO_COORDINATOR}
-    is_complete = not any(condition.kind in incomplete_kinds for condition in conditions)
+    is_complete = not any(condition.kind in INCOMPLETE_REPORT_KINDS for condition in conditions)
     for topic in Topic:
         # A newer coordinator may report unknown condition kinds. Those are listed under the coordinator topic.
         matching = [condition for condition in conditions if _TOPICS.get(condition.kind, Topic.COORDINATOR) is topic]

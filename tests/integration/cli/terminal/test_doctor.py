@@ -32,7 +32,7 @@ from quiesce_cli.terminal.doctor.host import (
     find_lock_owner_pid,
     read_daemon_config,
 )
-from quiesce_coordinator.health.conditions import BLINDING_KINDS, Condition, ConditionKind, Severity
+from quiesce_coordinator.health.conditions import INCOMPLETE_REPORT_KINDS, Condition, ConditionKind, Severity
 from quiesce_core.server.certificates import create_authority, issue_certificate
 from quiesce_core.server.server import RpcServer
 from tests.support.company_certificates import Profile, create_root
@@ -58,7 +58,7 @@ def test_condition_is_shown_and_its_topic_is_not_ok(kind: str) -> None:
     assert [finding for finding in findings if finding.check == problem.check] == [problem]
 
 
-@pytest.mark.parametrize("kind", [*sorted(BLINDING_KINDS), ConditionKind.NO_COORDINATOR])
+@pytest.mark.parametrize("kind", sorted(INCOMPLETE_REPORT_KINDS))
 def test_nothing_is_ok_while_the_state_is_unknown(kind: str) -> None:
     assert len(list(diagnose_cluster(make_report(kind)))) == 1
 

@@ -487,17 +487,19 @@ async def _is_coordinator_ready(layout: ClusterLayout) -> bool:
     """Return whether the coordinator has reached the nodes, and no longer reports the errors of a starting cluster."""
     # Imported here because a node that awaits a restore imports this module, and should start quickly.
     from quiesce_coordinator.cluster_state.leadership import TTL_MS
-    from quiesce_coordinator.health.conditions import BLINDING_KINDS, ConditionKind
+    from quiesce_coordinator.health.conditions import INCOMPLETE_REPORT_KINDS
     from quiesce_coordinator.health.report import ask_coordinators
 
     # Without a refresh, the status page would show the report that the coordinator built before the nodes' election.
     report = await ask_coordinators(layout.coordinator, get_daemon_credentials(), GetHealthRequest(refresh=True))
-    if not isinstance(report, HealthReport) or not report.cluster_id:
+    if not isinstance(report, HealthReport):
+        return False
+    # The report has no cluster id as long as no node answers the coordinator.
+    if not report.cluster_id:
         return False
 
     # Acquiring the leader lease takes at most its TTL. An older error is real, and the status page must show it.
-    startup_kinds = {*BLINDING_KINDS, ConditionKind.NO_COORDINATOR}
-    startup_errors = [condition for condition in report.conditions if condition.kind in startup_kinds]
+    startup_errors = [condition for condition in report.conditions if condition.kind in INCOMPLETE_REPORT_KINDS]
     return all(clock_ms() - error.since_ms > TTL_MS for error in startup_errors)
 
 
