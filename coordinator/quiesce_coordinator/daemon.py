@@ -91,7 +91,7 @@ from quiesce_coordinator.upkeep.supervisor import ArchiverSettings, ArchiveSuper
 from quiesce_coordinator.upkeep.temp_files import plan_temp_file_removal
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.base.waiting import run_periodically
-from quiesce_core.daemon.metrics import build_request_metrics, serve_metrics
+from quiesce_core.daemon.metrics import build_completion_queue_metrics, build_request_metrics, serve_metrics
 from quiesce_core.daemon.process import HeapTrimmer, notify_systemd, report_ready_to_systemd, schedule_forced_exit
 from quiesce_core.repository.storage.storage import check_repository_user
 from quiesce_core.repository.storage.waiting import start_in_thread
@@ -450,7 +450,11 @@ class RunningCoordinator:
         metrics = build_metrics(
             self._monitor.state, self._monitor.conditions, clock_ms(), leads=self._jobs.ready.is_set()
         )
-        return [*metrics, *build_request_metrics(self._server.requests)]
+        return [
+            *metrics,
+            *build_request_metrics(self._server.requests),
+            *build_completion_queue_metrics(self._server.queue_calls),
+        ]
 
     def _compute_service_health(self) -> dict[str, bool]:
         """Return whether each service is serving, for gRPC health checks. The empty name is the server as a whole."""

@@ -174,12 +174,12 @@ def render_metrics() -> str:
         "Coordinator": build_metrics(HealthState(now_ms=0), (), 0, leads=True),
         "Node": [
             *build_node_metrics(NodeStatus(role=NODE_ROLE_LEADER)),
-            *build_completion_queue_metrics({}),
             *ProposalPacer({}).build_metrics(),
             *build_timing_metrics(OperationTimer(), OperationTimer()),
         ],
         "Both": [
             *build_request_metrics(RequestCounts()),
+            *build_completion_queue_metrics({}),
             *build_admission_metrics(()),
             build_certificate_metric(0),
             build_lost_lines_metric(),

@@ -752,11 +752,10 @@ class RunningNode:
 
     def collect_metrics(self) -> list[Metric]:
         """Return the metrics of the node and of its requests."""
-        queue_server = self._server.queue_server
         return [
             *build_node_metrics(self._node_service.get_status()),
             *build_request_metrics(self._server.requests),
-            *build_completion_queue_metrics(None if queue_server is None else queue_server.accepted_calls),
+            *build_completion_queue_metrics(self._server.queue_calls),
             *self._proposals.pacer.build_metrics(),
             *build_timing_metrics(self._consensus.fsync_timer, self._consensus.apply_timer),
         ]

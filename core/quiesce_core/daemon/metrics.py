@@ -86,7 +86,7 @@ def build_request_metrics(requests: RequestCounts) -> list[Metric]:
 
 
 def build_completion_queue_metrics(accepted_calls: Mapping[str, int] | None) -> list[Metric]:
-    """Return the metrics of `CompletionQueueServer.accepted_calls`, which is None if the queue is not used."""
+    """Return the metrics of `RpcServer.queue_calls`, which is None if the queue is not used."""
     is_used = GaugeMetricFamily(
         "quiesce_completion_queue_used",
         "1 normally. 0 if the installed grpcio is incompatible, so that single requests cost much more processor time.",

@@ -244,7 +244,9 @@ class Intake:
 
     def add_registered_method_handlers(self, service: str, handlers: Mapping[str, Any]) -> None:
         """Remember a service's handlers for `wrap_all_handlers`. Called by generated code."""
-        self._handlers |= {f"/{service}/{name}": handler for name, handler in handlers.items()}
+        for name, handler in handlers.items():
+            # As in `grpc.aio`, the first handler of a method wins.
+            self._handlers.setdefault(f"/{service}/{name}", handler)
 
     def wrap_all_handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:
         """Return the handlers of all generated services behind the admission checks, by method."""

@@ -8,7 +8,7 @@ import os
 import re
 import resource
 import socket
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
 import grpc.aio
@@ -160,11 +160,16 @@ class RpcServer:
 
         # A gRPC server cannot be started a second time.
         self.is_stopped = False
-        # Serves the calls in place of `grpc.aio`, if `start` was asked for that and grpcio allows it.
-        self.queue_server: completion_queue.CompletionQueueServer | None = None
+        # Serves the calls in place of `grpc.aio`, unless the installed grpcio is incompatible.
+        self._queue_server: completion_queue.CompletionQueueServer | None = None
         self._port: int | None = None
         self._reauthorize_task: asyncio.Task[None] | None = None
         self._health = _HealthService()
+
+    @property
+    def queue_calls(self) -> Mapping[str, int] | None:
+        """The number of calls taken from the completion queue by method, or None if the queue is not in use."""
+        return None if self._queue_server is None else self._queue_server.accepted_calls
 
     def create_intake(self, calls: Pool, **options: Any) -> Intake:
         """Return an intake for services that need their own pool of calls. `options` are passed to `Intake`."""
@@ -184,7 +189,7 @@ class RpcServer:
         handlers: dict[str, grpc.RpcMethodHandler[Any, Any]] = {}
         for intake in self._intakes:
             handlers |= intake.wrap_all_handlers()
-        self.queue_server = completion_queue.CompletionQueueServer(self._server, handlers, batched_methods)
+        self._queue_server = completion_queue.CompletionQueueServer(self._server, handlers, batched_methods)
 
     async def set_serving(self, service: str, serving: bool) -> None:
         """Set the health status of `service`. The empty name refers to the whole server."""
@@ -220,8 +225,8 @@ class RpcServer:
 
         Args:
             services: the full service names to advertise through reflection.
-            batched_methods: the methods whose concurrent calls are executed together. If there are any, the server
-                takes all its calls from `completion_queue.py`.
+            batched_methods: the methods whose concurrent calls are executed together, and should therefore be accepted
+                together.
 
         Raises:
             CannotListen: the address is in use, or does not belong to this machine.
@@ -231,12 +236,11 @@ class RpcServer:
         health_pb2_grpc.add_HealthServicer_to_server(self._health, self.grpc)
         reflection_pb2_grpc.add_ServerReflectionServicer_to_server(ReflectionServicer(names), self.grpc)
         self._server.add_generic_rpc_handlers((_UnknownMethodHandler(names, self.pools),))
-        if batched_methods:
-            await self._use_completion_queue(batched_methods)
         port = self.listen()
+        await self._use_completion_queue(batched_methods)
         await self._server.start()
-        if self.queue_server is not None:
-            self.queue_server.start()
+        if self._queue_server is not None:
+            self._queue_server.start()
         if self.authorizer is not None:
             self._reauthorize_task = asyncio.create_task(self.authorizer.reauthorize_streams())
         return port
@@ -247,8 +251,8 @@ class RpcServer:
             self._reauthorize_task.cancel()
         await self._health.enter_graceful_shutdown()
         await self._server.stop(grace_s)
-        if self.queue_server is not None:
-            await self.queue_server.stop()
+        if self._queue_server is not None:
+            await self._queue_server.stop()
         self.is_stopped = True
 
 

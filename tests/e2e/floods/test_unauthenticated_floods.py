@@ -22,7 +22,7 @@ import pytest
 
 from dev.harness.cluster import Cluster
 from dev.harness.daemon import Daemon
-from dev.harness.waiting import PATIENCE, async_until
+from dev.harness.waiting import async_until
 from quiesce import Client, create
 from quiesce.addresses import INTERNAL_PORT_OFFSET, split_address
 from quiesce.client import Coordinator
@@ -195,11 +195,10 @@ FLOODS: dict[str, Callable[[Target], Awaitable[None]]] = {
 
 
 class FloodedCluster:
-    """A cluster whose leader has one core, and the real callers who use it during a flood, with `timeout_s`."""
+    """A cluster whose leader has one core, and the real callers who use it during a flood."""
 
-    def __init__(self, cluster: Cluster, timeout_s: float = TIMEOUT_S) -> None:
+    def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._timeout_s = timeout_s
         self._numbers = itertools.count(1)
         leader = cluster.leader()
         address = cluster.members[leader]
@@ -221,14 +220,14 @@ class FloodedCluster:
         """Call the leader and the coordinator as a daemon and as a user. Return the seconds of the slowest step."""
         ca = os.environ["QUIESCE_CA"]
         times_s = [time.monotonic()]
-        with Client(self.leader.address, ca=ca, token=sign_daemon_token(), timeout=self._timeout_s) as daemon:
+        with Client(self.leader.address, ca=ca, token=sign_daemon_token(), timeout=TIMEOUT_S) as daemon:
             user_token = daemon.users.create_token("ada", description="a test", ttl=600).token
         times_s.append(time.monotonic())
-        with Client(self.leader.address, ca=ca, token=user_token, timeout=self._timeout_s) as user:
+        with Client(self.leader.address, ca=ca, token=user_token, timeout=TIMEOUT_S) as user:
             user.database(DATABASE).write([create({"number": next(self._numbers)}, class_name="Person")])
         times_s.append(time.monotonic())
         for token in (sign_daemon_token(), user_token):
-            with Coordinator(self.coordinator.address, ca=ca, token=token, timeout=self._timeout_s) as coordinator:
+            with Coordinator(self.coordinator.address, ca=ca, token=token, timeout=TIMEOUT_S) as coordinator:
                 coordinator.backups.list()
             times_s.append(time.monotonic())
         return max(end_s - start_s for start_s, end_s in itertools.pairwise(times_s))
@@ -294,21 +293,11 @@ async def test_flood_of_the_leader_causes_no_election(tmp_path: Path, kind: str)
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("kind", ["unread-answers", "many-headers", "forged-user-tokens", "forged-daemon-tokens"])
+@pytest.mark.parametrize(
+    "kind", ["unread-answers", "large-headers", "many-headers", "forged-user-tokens", "forged-daemon-tokens"]
+)
 async def test_flood_of_a_coordinator_keeps_no_real_caller_out(tmp_path: Path, kind: str) -> None:
     with Cluster(tmp_path, metrics=True) as cluster:
         flooded = FloodedCluster(cluster)
         await flooded.withstand(kind, flooded.coordinator, FLOOD_S)
-
-
-@pytest.mark.long
-@pytest.mark.timeout(600)
-async def test_large_headers_delay_calls_but_do_not_depose_a_coordinator(tmp_path: Path) -> None:
-    """A real call waits until grpcio has decoded the headers of all earlier calls, as docs/limits.md says.
-
-    That takes about ten seconds of processor time, so the timeout must allow for a busy machine.
-    """
-    with Cluster(tmp_path, metrics=True) as cluster:
-        flooded = FloodedCluster(cluster, timeout_s=PATIENCE * TIMEOUT_S)
-        await flooded.withstand("large-headers", flooded.coordinator, FLOOD_S)
         assert "no longer the leader" not in cluster.coordinator.log.read_text()

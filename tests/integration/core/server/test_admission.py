@@ -63,6 +63,9 @@ class Records(records_pb2_grpc.RecordsServicer):
     async def Write(self, request: records_pb2.WriteRequest, context: Any) -> records_pb2.WriteResponse:  # noqa: N802
         return records_pb2.WriteResponse(written=[{"position": 1 << 40}] * (self.answer_bytes // 8))
 
+    async def Lookup(self, request: records_pb2.LookupRequest, context: Any) -> Any:  # noqa: N802
+        await context.abort(grpc.StatusCode.UNIMPLEMENTED, "not offered")
+
     async def Scan(self, request: records_pb2.ScanRequest, context: Any) -> None:  # type: ignore[override]  # noqa: N802
         await context.write(self.scanned or records_pb2.ScanResponse(index=request.limit))
 
@@ -571,8 +574,8 @@ async def test_a_stream_ends_if_its_user_loses_the_right_to_it(monkeypatch: pyte
     await async_until(lambda: not guard.streams)
 
 
-@pytest.mark.parametrize("batched_methods", [(), ("/quiesce.v1.Records/Get",)], ids=["grpc.aio", "completion queue"])
-async def test_denied_calls_are_audited_with_their_request_if_it_arrives(batched_methods: tuple[str, ...]) -> None:
+@pytest.mark.usefixtures("each_transport")
+async def test_denied_calls_are_audited_with_their_request_if_it_arrives() -> None:
     async def find_reader(*_: object) -> Caller:
         return Caller.from_user(User(name="eve", roles=[ROLE_READER]))
 
@@ -581,7 +584,7 @@ async def test_denied_calls_are_audited_with_their_request_if_it_arrives(batched
     server = RpcServer("127.0.0.1:0", credentials=lambda: None, make_authorizer=lambda: authorizer)
     databases_pb2_grpc.add_DatabasesServicer_to_server(databases_pb2_grpc.DatabasesServicer(), server.grpc)
     metadata = ((AUTHORIZATION, f"{BEARER}token"),)
-    async with open_channel(f"127.0.0.1:{await server.start([], batched_methods=batched_methods)}") as channel:
+    async with open_channel(f"127.0.0.1:{await server.start([])}") as channel:
         drop: Any = channel.stream_unary("/quiesce.v1.Databases/Drop")
         request = databases_pb2.DropDatabaseRequest(name="shop").SerializeToString()
         assert isinstance(await refusal(drop([request], metadata=metadata)), NotAllowed)

@@ -47,13 +47,12 @@ OPEN_VIEW = "/quiesce.v1.Records/OpenView"
 CALLERS = {name: Caller.from_user(User(name=name, roles=[ROLE_DEVELOPER])) for name in ("ada", "bob")}
 CALLERS["daemon"] = Caller("daemon", ALL_RIGHTS)
 STRANGER = Principal.from_address("127.0.0.1")
-BOTH_TRANSPORTS = pytest.mark.parametrize("batched_methods", [(), (CHECK,)], ids=["aio", "completion-queue"])
 
 
 class EndlessServer(grpc.GenericRpcHandler):
     """A real server whose handlers never end, and whose cluster never answers about an unknown token."""
 
-    def __init__(self, *, has_guard: bool = True, batched_methods: tuple[str, ...] = ()) -> None:
+    def __init__(self, *, has_guard: bool = True) -> None:
         guard = Authorizer(lambda: b"")
         guard.users = FakeUserDirectory(self._ask_cluster, CALLERS)
         self.rpc = RpcServer("127.0.0.1:0", lambda: None, lambda: guard if has_guard else None)
@@ -61,10 +60,9 @@ class EndlessServer(grpc.GenericRpcHandler):
         self.pools = {pool.name: pool for pool in self.rpc.admission}
         self.running: list[Principal] = []
         self._channels = AsyncExitStack()
-        self._batched_methods = batched_methods
 
     async def __aenter__(self) -> EndlessServer:
-        self.address = f"127.0.0.1:{await self.rpc.start([], batched_methods=self._batched_methods)}"
+        self.address = f"127.0.0.1:{await self.rpc.start([])}"
         self.channel = await self.connect()
         return self
 
@@ -217,16 +215,16 @@ async def test_unauthenticated_request_has_a_short_deadline(monkeypatch: pytest.
         assert isinstance(await read_error(begin(timeout=30)), ServerOverloaded)
 
 
-@BOTH_TRANSPORTS
+@pytest.mark.usefixtures("each_transport")
 @pytest.mark.parametrize("ended_by", ["timeout", "eviction"])
 async def test_unread_response_is_counted_until_its_connection_is_closed(
-    monkeypatch: pytest.MonkeyPatch, batched_methods: tuple[str, ...], ended_by: str
+    monkeypatch: pytest.MonkeyPatch, ended_by: str
 ) -> None:
     monkeypatch.setattr(server, "OPEN_CALLS", 32)
     monkeypatch.setattr(admission, "STALL_S", 0.2 if ended_by == "timeout" else 600)
     monkeypatch.setattr(admission, "UNAUTHENTICATED_REQUEST_S", 1)
     async with (
-        EndlessServer(batched_methods=batched_methods) as endless,
+        EndlessServer() as endless,
         Connection(endless.address, reads_responses=False) as attacker,
     ):
         for _ in range(3):
@@ -238,10 +236,10 @@ async def test_unread_response_is_counted_until_its_connection_is_closed(
         await async_until(lambda: attacker.closed and not endless.pools["calls"].used)
 
 
-@BOTH_TRANSPORTS
+@pytest.mark.usefixtures("each_transport")
 @pytest.mark.parametrize("method", [CHECK, "/no.Such/Method"])
-async def test_oversized_headers_close_only_their_connection(batched_methods: tuple[str, ...], method: str) -> None:
-    async with EndlessServer(batched_methods=batched_methods) as endless:
+async def test_oversized_headers_close_only_their_connection(method: str) -> None:
+    async with EndlessServer() as endless:
         watch = endless.call(WATCH)
         await watch.read()
         async with Connection(endless.address, acknowledges_settings=False) as attacker:
