@@ -39,11 +39,14 @@ pytestmark = pytest.mark.xdist_group("floods")
 SOAK_CALLS = int(os.environ.get("SOAK_CALLS") or 8_000)
 TIMEOUT_S = 60
 # Resident memory varies too much to reveal a small leak in a short run, so the node also counts Python's allocations.
+# It trims its heap first. Otherwise the resident memory would depend on when the node last did that by itself.
 _COUNT_BLOCKS_ON_SIGNAL = """
 import gc, os, pathlib, signal, sys
+from quiesce_core.daemon.process import HeapTrimmer
 
 def write_block_count(*_):
     gc.collect()
+    HeapTrimmer().release_free_memory()
     pathlib.Path("{path}.new").write_text(str(sys.getallocatedblocks()))
     os.rename("{path}.new", "{path}")
 
