@@ -72,7 +72,10 @@ class Caller:
         reply = GrpcurlCall(
             self.cluster, next(self._addresses), self.token, "quiesce.v1.Backups/Create", request
         ).finish()
-        if "Failed to dial" in reply.error or ("Code: Unavailable" in reply.error and "ErrorInfo" not in reply.error):
+        # grpcurl connects, asks for the service's description, and then calls. Each step words its errors differently.
+        is_lost_before_call = "Failed to dial" in reply.error or "code = Unavailable" in reply.error
+        is_lost_during_call = "Code: Unavailable" in reply.error and "ErrorInfo" not in reply.error
+        if is_lost_before_call or is_lost_during_call:
             return ""
         assert reply.exit_code == 0, reply.error
         return str(reply.messages[-1]["job"]["snapshot_id"])
