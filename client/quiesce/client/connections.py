@@ -117,6 +117,11 @@ class Connection:
             "/quiesce.v1.Records/Scan", request_serializer=ScanRequest.SerializeToString
         )
 
+    @property
+    def has_failed(self) -> bool:
+        """Whether the last attempt to connect has failed. Calls then get its error until gRPC has reconnected."""
+        return self.channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE
+
     def send[Request, Response](
         self,
         select_method: Callable[[Connection], UnaryUnaryMultiCallable[Request, Response]],
@@ -226,35 +231,24 @@ class ConnectionPool(ProcessLocal):
         if connection is not None and connection.affinity.key == failed_key:
             connection.affinity = ServerAffinity()
 
-    async def reconnect(self, address: str) -> None:
+    async def reconnect(self, address: str, *, at_once: bool = False) -> None:
         """Give later calls a new connection to an address, for which a TCP load balancer may choose another server.
 
         Running calls and open views keep the old connection. A connection that is younger than a probe is not replaced,
         so that calls which fail together cause only one new connection. That minimum age doubles while connections are
         still being set up when they are replaced, because the cause may be slow name resolution.
+
+        `at_once` ignores the minimum age. Only rare calls should use it, because that age protects the server.
         """
         if self.is_closed or address not in self._by_address:
             return
         old = self._by_address[address]
-        if clocks.monotonic() - old.opened_s < self.compute_probe_timeout_s(address) * 2**old.stalled_predecessors:
+        minimum_age_s = self.compute_probe_timeout_s(address) * 2**old.stalled_predecessors
+        if not at_once and clocks.monotonic() - old.opened_s < minimum_age_s:
             return
-        await self._replace_connection(old)
-
-    async def reconnect_if_failed(self, address: str) -> None:
-        """Let the next call try a server again, even if the last attempt to connect has just failed.
-
-        Otherwise gRPC repeats the old error until its backoff ends, although the server may have returned. Only rare
-        calls should use this, because the backoff protects the server.
-        """
-        self.check_usable()
-        old = self._by_address.get(address)
-        if old is not None and old.channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
-            await self._replace_connection(old)
-
-    async def _replace_connection(self, old: Connection) -> None:
         is_stalled = old.channel.get_state() is grpc.ChannelConnectivity.CONNECTING
-        self._retired.append(self._by_address.pop(old.address))
-        new = self.get_connection(old.address)
+        self._retired.append(self._by_address.pop(address))
+        new = self.get_connection(address)
         new.round_trip_s = old.round_trip_s
         # The key may be one that has just been found to work.
         new.affinity = ServerAffinity(old.affinity.key)

@@ -299,9 +299,11 @@ class DaemonAdmin(AsyncAdmin):
             members = {member.node_id: member.address for member in (await self.members()).members}
         if node_id not in members:
             raise UnknownNode(node_id=node_id, known=", ".join(map(str, sorted(members))))
-        # The caller may have learned through a relay that a node has restarted, before this client has reconnected.
-        await self._calls.connections.reconnect_if_failed(members[node_id])
-        return members[node_id]
+        address = members[node_id]
+        # The caller may have learned through a relay that the node has restarted, while gRPC's backoff still runs.
+        if self._calls.connections.get_connection(address).has_failed:
+            await self._calls.connections.reconnect(address, at_once=True)
+        return address
 
     async def _stream_from_node[ResponseT: Message](
         self, node_id: int, call: RpcCall[ResponseT], idle_s: float
