@@ -453,7 +453,7 @@ class RunningCoordinator:
         return [
             *metrics,
             *build_request_metrics(self._server.requests),
-            *build_completion_queue_metrics(self._server.queue_calls),
+            *build_completion_queue_metrics(self._server.queue_server),
         ]
 
     def _compute_service_health(self) -> dict[str, bool]:

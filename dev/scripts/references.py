@@ -179,7 +179,7 @@ def render_metrics() -> str:
         ],
         "Both": [
             *build_request_metrics(RequestCounts()),
-            *build_completion_queue_metrics({}),
+            *build_completion_queue_metrics(None),
             *build_admission_metrics(()),
             build_certificate_metric(0),
             build_lost_lines_metric(),

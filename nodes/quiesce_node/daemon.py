@@ -755,7 +755,7 @@ class RunningNode:
         return [
             *build_node_metrics(self._node_service.get_status()),
             *build_request_metrics(self._server.requests),
-            *build_completion_queue_metrics(self._server.queue_calls),
+            *build_completion_queue_metrics(self._server.queue_server),
             *self._proposals.pacer.build_metrics(),
             *build_timing_metrics(self._consensus.fsync_timer, self._consensus.apply_timer),
         ]

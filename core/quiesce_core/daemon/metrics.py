@@ -15,7 +15,7 @@ import socket
 import threading
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import accumulate
 from socketserver import ThreadingMixIn
@@ -30,6 +30,7 @@ from quiesce.addresses import split_address
 from quiesce.errors import ServerOverloaded
 from quiesce.limits import METRICS_CONNECTIONS, METRICS_REQUEST_BYTES
 from quiesce_core.daemon.log_stream import count_lost_lines
+from quiesce_core.server.completion_queue import CompletionQueueServer
 from quiesce_core.server.measurements import BUCKETS_S, RequestCounts
 from quiesce_core.server.server import open_listening_socket
 from quiesce_core.server.shares import AdmissionController, CallerClass, Pool, Principal, ProcessorBudget, Slot
@@ -85,18 +86,20 @@ def build_request_metrics(requests: RequestCounts) -> list[Metric]:
     return [total, duration]
 
 
-def build_completion_queue_metrics(accepted_calls: Mapping[str, int] | None) -> list[Metric]:
-    """Return the metrics of `RpcServer.queue_calls`, which is None if the queue is not used."""
+def build_completion_queue_metrics(queue_server: CompletionQueueServer | None) -> list[Metric]:
+    """Return whether a server uses the completion queue, and how many calls it has taken from there."""
     is_used = GaugeMetricFamily(
         "quiesce_completion_queue_used",
-        "1 normally. 0 if the installed grpcio is incompatible, so that single requests cost much more processor time.",
-        value=accepted_calls is not None,
+        "1 normally. 0 if the installed grpcio is incompatible. Small requests then need more CPU time, and a flood "
+        "of one method delays all others.",
+        value=queue_server is not None,
     )
     calls = CounterMetricFamily(
         "quiesce_completion_queue_calls", "Calls that were taken from grpcio's completion queue.", labels=["method"]
     )
-    for method, count in (accepted_calls or {}).items():
-        calls.add_metric([method.rpartition(".")[2]], count)
+    if queue_server is not None:
+        for method, count in queue_server.accepted_calls.items():
+            calls.add_metric([method.rpartition(".")[2]], count)
     return [is_used, calls]
 
 

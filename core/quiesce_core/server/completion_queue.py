@@ -47,6 +47,7 @@ _OTHER_CALLS_PER_ITERATION = 4
 _NO_DEADLINE_S = 1e15
 _NO_FLAGS = 0
 _log = structlog.get_logger("server")
+_has_test_call_succeeded = False
 
 
 class CompletionQueueServer:
@@ -328,11 +329,18 @@ class _QueueCall:
 
 
 async def check_interface() -> str:
-    """Make a call through a temporary `CompletionQueueServer`. Return why that failed, or "" if it worked."""
+    """Make a call through a temporary `CompletionQueueServer`. Return why that failed, or "" if it worked.
+
+    Once the call has worked, this process does not repeat it.
+    """
+    global _has_test_call_succeeded  # noqa: PLW0603  a process loads grpcio only once
+    if _has_test_call_succeeded:
+        return ""
     try:
         await _make_test_call()
     except Exception as error:  # noqa: BLE001  a changed interface can fail in any way
         return f"{type(error).__name__}: {error}"
+    _has_test_call_succeeded = True
     return ""
 
 

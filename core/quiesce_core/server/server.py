@@ -8,7 +8,7 @@ import os
 import re
 import resource
 import socket
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 import grpc.aio
@@ -160,16 +160,11 @@ class RpcServer:
 
         # A gRPC server cannot be started a second time.
         self.is_stopped = False
-        # Serves the calls in place of `grpc.aio`, unless the installed grpcio is incompatible.
-        self._queue_server: completion_queue.CompletionQueueServer | None = None
+        # Serves the calls in place of `grpc.aio`. None before `start`, and if the installed grpcio is incompatible.
+        self.queue_server: completion_queue.CompletionQueueServer | None = None
         self._port: int | None = None
         self._reauthorize_task: asyncio.Task[None] | None = None
         self._health = _HealthService()
-
-    @property
-    def queue_calls(self) -> Mapping[str, int] | None:
-        """The number of calls taken from the completion queue by method, or None if the queue is not in use."""
-        return None if self._queue_server is None else self._queue_server.accepted_calls
 
     def create_intake(self, calls: Pool, **options: Any) -> Intake:
         """Return an intake for services that need their own pool of calls. `options` are passed to `Intake`."""
@@ -180,16 +175,17 @@ class RpcServer:
     async def _use_completion_queue(self, batched_methods: Collection[str]) -> None:
         if problem := await completion_queue.check_interface():
             _log.warning(
-                "grpcio's completion queue is unusable, so single requests take about three times the processor time",
+                "grpcio's completion queue is unusable, so this server uses grpc.aio",
                 grpcio=grpc.__version__,
                 error=problem,
+                detail="Small requests need several times more CPU time, and a flood of one method delays all others.",
                 hint="Install the version of grpcio that Quiesce requires.",
             )
             return
         handlers: dict[str, grpc.RpcMethodHandler[Any, Any]] = {}
         for intake in self._intakes:
             handlers |= intake.wrap_all_handlers()
-        self._queue_server = completion_queue.CompletionQueueServer(self._server, handlers, batched_methods)
+        self.queue_server = completion_queue.CompletionQueueServer(self._server, handlers, batched_methods)
 
     async def set_serving(self, service: str, serving: bool) -> None:
         """Set the health status of `service`. The empty name refers to the whole server."""
@@ -239,8 +235,8 @@ class RpcServer:
         port = self.listen()
         await self._use_completion_queue(batched_methods)
         await self._server.start()
-        if self._queue_server is not None:
-            self._queue_server.start()
+        if self.queue_server is not None:
+            self.queue_server.start()
         if self.authorizer is not None:
             self._reauthorize_task = asyncio.create_task(self.authorizer.reauthorize_streams())
         return port
@@ -251,8 +247,8 @@ class RpcServer:
             self._reauthorize_task.cancel()
         await self._health.enter_graceful_shutdown()
         await self._server.stop(grace_s)
-        if self._queue_server is not None:
-            await self._queue_server.stop()
+        if self.queue_server is not None:
+            await self.queue_server.stop()
         self.is_stopped = True
 
 

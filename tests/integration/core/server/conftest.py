@@ -1,10 +1,25 @@
 from __future__ import annotations
 
+from collections.abc import Iterator
+from unittest import mock
+
 import pytest
 
+from quiesce_core.server import completion_queue
+from quiesce_core.server.server import RpcServer
 
-@pytest.fixture(params=["completion-queue", "aio"])
-def each_transport(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+
+@pytest.fixture(params=[True, False], ids=["completion-queue", "aio"])
+def each_transport(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Run a test with the completion queue, and with a grpcio that makes the server fall back to `grpc.aio`."""
-    if request.param == "aio":
+    uses_queue: bool = request.param
+    if not uses_queue:
         monkeypatch.delattr("grpc._cython.cygrpc.CompletionQueue")
+        # An earlier test in this process may have checked the intact grpcio.
+        monkeypatch.setattr(completion_queue, "_has_test_call_succeeded", False)
+
+    with mock.patch.object(RpcServer, "start", autospec=True, side_effect=RpcServer.start) as start:
+        yield
+
+    servers: list[RpcServer] = [call.args[0] for call in start.call_args_list]
+    assert {server.queue_server is not None for server in servers} == {uses_queue}
