@@ -11,12 +11,10 @@ from quiesce_core.server.server import RpcServer
 
 @pytest.fixture(params=[True, False], ids=["completion-queue", "aio"])
 def each_transport(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Run a test with the completion queue, and with a grpcio that makes the server fall back to `grpc.aio`."""
+    """Run a test with the completion queue, and with `grpc.aio`, to which a server falls back if its check fails."""
     uses_queue: bool = request.param
     if not uses_queue:
-        monkeypatch.delattr("grpc._cython.cygrpc.CompletionQueue")
-        # An earlier test in this process may have checked the intact grpcio.
-        monkeypatch.setattr(completion_queue, "_has_test_call_succeeded", False)
+        monkeypatch.setattr(completion_queue, "check_interface", mock.AsyncMock(return_value="an incompatible grpcio"))
 
     with mock.patch.object(RpcServer, "start", autospec=True, side_effect=RpcServer.start) as start:
         yield
