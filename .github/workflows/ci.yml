@@ -23,13 +23,13 @@ jobs:
       matrix:
         suite: [lint, test, oldest-client, extended, chaos-and-interop, faults-and-demo]
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - uses: ./.github/actions/prepare
       - run: .ci/run ${{ matrix.suite }}
       - if: matrix.suite == 'lint'
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: documentation
           path: build/site

@@ -41,7 +41,7 @@ jobs:
           - package
           - audit
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           # `make test-upgrade` builds the commit of the last version.
           fetch-depth: 0
@@ -68,12 +68,12 @@ jobs:
           find /tmp build \( -name '*.log' -o -name history.txt \) -not -name '[0-9][0-9][0-9][0-9]*' -type f -readable 2>/dev/null |
             tar --create --gzip --file logs.tar.gz --files-from -
       - if: always()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: logs of ${{ matrix.target }}
           path: logs.tar.gz
       - if: matrix.target == 'coverage'
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: coverage
           path: build/coverage/html
