@@ -3,8 +3,6 @@
 The client library only reads this file: see `quiesce.contexts`.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from quiesce.contexts import Contexts, encode_contexts, get_contexts_path, read_contexts

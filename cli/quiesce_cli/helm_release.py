@@ -1,7 +1,5 @@
 """The files that `quiesce init --kubernetes` writes: the values for the Helm chart, and the Secrets that it mounts."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from pathlib import Path

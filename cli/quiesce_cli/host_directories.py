@@ -4,8 +4,6 @@ Each directory contains the configuration files, certificates and repository key
 copies its contents to /etc/quiesce on that machine.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

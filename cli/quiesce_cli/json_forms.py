@@ -4,8 +4,6 @@ The conversion is driven by protobuf descriptors, so a new field needs no code h
 models, the output keeps the protocol's field names and units, such as `started_ms`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any

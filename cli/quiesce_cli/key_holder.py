@@ -5,8 +5,6 @@ left `ca.key`, commands then sign short-lived tokens with that key. These tokens
 never saved or printed, and a command never falls back to them because a user's token was rejected.
 """
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

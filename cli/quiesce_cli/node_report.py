@@ -1,7 +1,5 @@
 """The state of each node, as `quiesce nodes` and the status page show it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

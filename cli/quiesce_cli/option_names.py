@@ -4,8 +4,6 @@ Errors reach Python and gRPC callers too, so they name an argument as Python doe
 `dry_run=True` or `on_conflict="skip"`. A command shows these as `--since`, `--dry-run` and `--on-conflict skip`.
 """
 
-from __future__ import annotations
-
 import re
 
 # Other names are left alone, because an error may also quote the user's own text, such as an SQL condition.

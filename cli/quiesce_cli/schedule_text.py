@@ -1,7 +1,5 @@
 """Formats schedules for `quiesce policies` and the status page."""
 
-from __future__ import annotations
-
 from quiesce.text import format_exact_duration
 from quiesce.v1.policies_pb2 import Schedule
 

@@ -7,8 +7,6 @@ whereas clients only see `host:port`.
 The `key` argument of the parsers is the name of the setting or option being parsed. It is used in error messages.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ Entries are numbered consecutively, and each one stores the hash of its predeces
 they apply the entry, so two daemons never compete for the next number.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping, Sequence
 

@@ -4,8 +4,6 @@ A poll, a single call or a report takes one of these, or the deadline of its cal
 only for its own behaviour, such as a lease, a threshold or the age of a cache.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

@@ -7,8 +7,6 @@ Each encoded field has either a fixed length or a terminator. Fields can therefo
 prefix of another key in the same index. The record id that is appended in a non-unique index does not change the order.
 """
 
-from __future__ import annotations
-
 import base64
 import itertools
 import json

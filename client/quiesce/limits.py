@@ -4,8 +4,6 @@ The limits bound the memory and time that one request or caller can consume. Eac
 says otherwise. The comments are published in docs/reference/internal-limits.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from quiesce.v1.records_pb2 import Operation

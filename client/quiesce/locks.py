@@ -5,8 +5,6 @@ Python 3.14 checks for signals after it has called an `__enter__` that is writte
 lock waits for ever. Python 3.15 fixes this, so delete this module when it becomes the oldest supported version.
 """
 
-from __future__ import annotations
-
 import _thread
 
 

@@ -5,8 +5,6 @@ strings. A time or a part that is not set is None.
 """
 # Generated from proto/. Do not edit.
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Runs and stops groups of asyncio tasks. `ask_all` is the way to send one question to several servers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable, Iterable
 from typing import Any

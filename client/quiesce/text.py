@@ -5,8 +5,6 @@ rename the window or hide a line. `Output` and the daemons' logs pass all text t
 `escape_to_single_line`, so individual commands do not need to escape it.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Collection, Mapping

@@ -6,8 +6,6 @@ and index keys, so they use these functions instead. See docs/decisions/0088.
 ASCII behaves the same in all versions, so only non-ASCII strings need the tables, which are decoded on first use.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

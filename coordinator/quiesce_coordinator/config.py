@@ -1,7 +1,5 @@
 """Coordinator settings. `KEYS` defines each one once, for the configuration file, the flags and the environment."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket

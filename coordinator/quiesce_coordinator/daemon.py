@@ -4,8 +4,6 @@ Several coordinators can serve one cluster. All of them answer requests and moni
 jobs, schedules and upkeep (archiving, copies, retention and checks).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

@@ -8,8 +8,6 @@ Any part of the coordinator can call `IncidentLog.report`. The health monitor sh
 `protection-weakened`, and the webhook sends each of them.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Callable, Collection

@@ -1,7 +1,5 @@
 """`python -m dev.benchmarks NAME…`: measure, and with `--publish` write docs/benchmarks/results.md."""
 
-from __future__ import annotations
-
 import asyncio
 import compileall
 import os

@@ -3,8 +3,6 @@
 `drain.py` measures the same with limits for each node, and beside etcd.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from functools import partial

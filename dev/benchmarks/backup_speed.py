@@ -3,8 +3,6 @@
 The systems take turns in each round. While one of them works, the others are idle.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Container, Mapping

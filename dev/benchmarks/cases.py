@@ -4,8 +4,6 @@ A case measures samples, and a row names the two samples that it compares. Above
 "at most 2.5 times as long" is written `1 / 2.5`.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

@@ -4,8 +4,6 @@ This module writes only to the cgroups that it has created. It never enables a c
 a process back to one. It follows the kernel's Documentation/admin-guide/cgroup-v2.rst and cgroup-v1/.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -5,8 +5,6 @@ is a backup, or a quiet time of the same length. The quiet kinds `baseline` and 
 their ratio from 1 is pure noise.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import defaultdict

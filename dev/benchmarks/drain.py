@@ -7,8 +7,6 @@ A CPU limit does not reserve a core, so a worker still competes with the other n
 CPU layout therefore also has the window `isolated`, in which the worker gets only cores that nothing else needs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Draws the result of the case `drain` as SVG text: the time of a backup, and the latencies with their controls."""
 
-from __future__ import annotations
-
 import statistics
 from dataclasses import dataclass
 

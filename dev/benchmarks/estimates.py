@@ -4,8 +4,6 @@ A sample must be independent of the others. So rates use Student's interval over
 bootstrap of whole cycles, because one pause delays many requests. A bootstrap of single requests would be too narrow.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import statistics

@@ -3,8 +3,6 @@
 The programs are kept in the user's cache directory, because the first build of etcd takes minutes.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

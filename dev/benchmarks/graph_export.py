@@ -5,8 +5,6 @@ Usage: `python -m dev.benchmarks.graph_export FILE --records N`.
 Three of ten records are vertices with a unique key, seven are edges; what they are follows from their numbers alone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, cast

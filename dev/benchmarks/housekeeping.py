@@ -1,7 +1,5 @@
 """How long clients wait when a node takes a checkpoint: for a backup of a large store, and for a state transfer."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import threading

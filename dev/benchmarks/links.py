@@ -4,8 +4,6 @@ Each system reaches MinIO through a proxy of its own, which limits the bandwidth
 do not rest on what a system reports about itself.
 """
 
-from __future__ import annotations
-
 import base64
 import math
 import os

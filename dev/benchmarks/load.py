@@ -1,7 +1,5 @@
 """Runs the load generator of dev/benchmarks/go/load against a system."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import tempfile

@@ -1,7 +1,5 @@
 """What the cases share: their sizes, their findings, a closed loop, and the noise of the machine."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """How much memory a process holds, as the kernel says."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Import and export of a large graph by Quiesce and by the real OrientDB."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

@@ -3,8 +3,6 @@
 `python -m dev.benchmarks.page` writes them again without a measurement.
 """
 
-from __future__ import annotations
-
 import json
 import statistics
 from pathlib import Path

@@ -3,8 +3,6 @@
 Writing to /proc/sys/vm/drop_caches would affect the whole machine, and would miss the files that etcd has mapped.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

@@ -1,7 +1,5 @@
 """Draws the rows that have a goal as SVG text. The plot follows the reader's light or dark mode."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from html import escape

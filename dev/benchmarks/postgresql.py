@@ -4,8 +4,6 @@ Settings are the defaults, fsync included, with these exceptions: pgBackRest run
 with lz4, makes block-incremental backups, and does not wait for the next scheduled checkpoint (`start-fast`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import getpass
 import json

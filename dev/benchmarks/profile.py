@@ -1,7 +1,5 @@
 """A sampling profile of another process while something is measured."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 import subprocess

@@ -4,8 +4,6 @@ Quiesce is called through its client library. etcd is called through bare `grpc.
 would only add to their cost.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -1,7 +1,5 @@
 """The same records for all systems: 300 bytes each, cheap to make while the clock runs."""
 
-from __future__ import annotations
-
 import random
 from functools import cache
 

@@ -1,7 +1,5 @@
 """Results as a table for people and JSON for programs."""
 
-from __future__ import annotations
-
 import json
 import os
 import platform

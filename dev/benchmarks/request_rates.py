@@ -3,8 +3,6 @@
 Each round starts new servers, one system after the other. So the rounds are independent.
 """
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """restic, as the peer for transfers to a bucket. It compresses and encrypts, as Quiesce does."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 from unittest import SkipTest

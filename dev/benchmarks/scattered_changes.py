@@ -3,8 +3,6 @@
 A proxy in front of the bucket counts the bytes, so the figures do not rest on what Quiesce reports about itself.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Iterator
 from contextlib import contextmanager

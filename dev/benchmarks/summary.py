@@ -3,8 +3,6 @@
 `cases.py` has the rows.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass

@@ -3,8 +3,6 @@
 PostgreSQL is in `postgresql.py`. All three have the same methods to fill, back up and restore.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -3,8 +3,6 @@
 The exit code is 0 only if all checks pass.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

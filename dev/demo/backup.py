@@ -1,7 +1,5 @@
 """Takes a backup as a program in any language would: with generated gRPC stubs, and without our client library."""
 
-from __future__ import annotations
-
 import json
 import time
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 That is the records before the load, changed by each write that was acknowledged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 

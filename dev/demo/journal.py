@@ -1,7 +1,5 @@
 """The journal of the demo's clients: the outcome of every request, and every write that was acknowledged."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from types import TracebackType

@@ -1,7 +1,5 @@
 """What the clients saw during a backup: their latencies, and whether all requests were answered."""
 
-from __future__ import annotations
-
 import os
 from collections import defaultdict
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ latency counts from that time; a cluster that stops for a second shows as a seco
 was due meanwhile.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -1,7 +1,5 @@
 """The terminal output of the demo, and the claims that decide its exit code."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from rich.console import Console

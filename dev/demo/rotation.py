@@ -4,8 +4,6 @@ The figures come from the Prometheus metrics of the nodes, which report both how
 whether it is drained. Nothing is taken from the clients, and nothing is assumed about how they choose a node.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

@@ -1,7 +1,5 @@
 """The commands that a user would type, run as processes; none of them outlives the demo."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """A backup that the coordinator's scheduler starts by itself, while the demo does other things."""
 
-from __future__ import annotations
-
 import time
 
 from dev.demo.backup import print_snapshot

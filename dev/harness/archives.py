@@ -1,7 +1,5 @@
 """Writes changes into the archive of a repository, without a cluster and without an archiver."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import groupby
 from pathlib import Path

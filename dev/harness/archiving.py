@@ -1,7 +1,5 @@
 """Turns continuous backup on in a test cluster, and waits for its archive."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from datetime import timedelta

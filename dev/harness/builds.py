@@ -1,7 +1,5 @@
 """Builds an earlier version beside this one, and runs daemons of it."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

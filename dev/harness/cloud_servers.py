@@ -1,7 +1,5 @@
 """Emulators for tests: Azurite for Azure, fake-gcs-server for Google. `make install-tools` installs them."""
 
-from __future__ import annotations
-
 import base64
 import hmac
 import http.client

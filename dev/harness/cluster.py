@@ -1,7 +1,5 @@
 """A cluster of real node processes and a coordinator on this machine, for tests and benchmarks."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

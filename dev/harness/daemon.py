@@ -1,7 +1,5 @@
 """One daemon process that a test may kill, stop and start again; none outlives the test."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -6,8 +6,6 @@ imports all modules, and forks each command from there. Run as a program, this m
 Real starts are covered by the tests of `quiesce up`, the integration tests, the chaos test and the demo.
 """
 
-from __future__ import annotations
-
 import array
 import ctypes
 import importlib

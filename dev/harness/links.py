@@ -13,8 +13,6 @@ root, because it has threads.
 Links are named by the keys of `cluster.nodes`. So node 1003, which has replaced node 3, is still behind link 3.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import socket

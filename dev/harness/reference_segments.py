@@ -1,7 +1,5 @@
 """Segments in Python, as docs/formats/snapshot.md describes them. The native code must produce the same bytes."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator
 from itertools import groupby, pairwise

@@ -11,8 +11,6 @@ It runs in threads. Each attribute may be changed at any time, and then also app
         ...
 """
 
-from __future__ import annotations
-
 import http.client
 import math
 import re

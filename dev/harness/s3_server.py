@@ -1,7 +1,5 @@
 """A real S3 server for tests: MinIO. `make test` installs it."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """Starts a standby of a test cluster, and waits for it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Sees each fsync of the processes that have loaded `sync_hook.c`, before the kernel does."""
 
-from __future__ import annotations
-
 import contextlib
 import fnmatch
 import socket

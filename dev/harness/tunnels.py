@@ -9,8 +9,6 @@ The host is a network namespace that has only a loopback interface. A socket sta
 created, so this process can accept connections there, and open the onward connections in its own namespace.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import queue

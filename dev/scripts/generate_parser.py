@@ -1,7 +1,5 @@
 """Writes the tables of the SQL parser, if the grammar or the version of lark has changed. `--check` only reports it."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import json

@@ -1,7 +1,5 @@
 """The node's settings. `KEYS` defines each one for the configuration file, the command line and the environment."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass

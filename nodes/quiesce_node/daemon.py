@@ -5,8 +5,6 @@ joins a cluster, waits for a restore, or bootstraps a new cluster. `RunningNode`
 turns out to be damaged, `_serve_and_repair` runs a `RepairingNode` to fetch a new store, and then resumes serving.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -5,8 +5,6 @@ therefore first creates an "unfinished" marker, which allows the next attempt to
 `identity.json` last. A directory without that file does not contain a complete node.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -7,8 +7,6 @@ To add a command type, increase `LEVEL` and add the type to `_COMMAND_LEVELS`. O
 add a function here for each new field or rule that depends on the level. See docs/decisions/0068.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from quiesce.errors import LevelTooLow, NodeBelowLevel

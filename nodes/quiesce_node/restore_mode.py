@@ -6,8 +6,6 @@ If the restore fails or the node crashes, the node waits again, and keeps its do
 """
 
 # ruff: noqa: N802
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

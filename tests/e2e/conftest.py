@@ -1,7 +1,5 @@
 """Fixtures shared by all end-to-end tests."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Every kind of child ends with a typed error and leaves no process, whatever happens to it."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """The cluster in one process gives a client the same answers and errors as the cluster of real processes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The files in deploy/: the configurations are valid, the units start and stop as intended, the alerts fire."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

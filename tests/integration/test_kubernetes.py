@@ -1,7 +1,5 @@
 """The chart and the manifests are valid, and the daemons understand every command and variable in them."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

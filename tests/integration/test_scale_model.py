@@ -1,7 +1,5 @@
 """Requests do not grow with the history of a repository. dev/benchmarks/terabyte measures this model at full size."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Creates certificates and authorities with shorter lifetimes than `quiesce certs` gives them."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 from pathlib import Path
 

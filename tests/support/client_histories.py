@@ -1,7 +1,5 @@
 """Histories for the tests of the checker: written by hand, made at random, and judged by trying every order."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Iterable, Sequence

@@ -6,8 +6,6 @@ Example:
     intermediate.issue_leaf("node-1", dns_names=["quiesce", "db.corp.test"]).install(tmp_path / "node-1")
 """
 
-from __future__ import annotations
-
 import subprocess
 import tempfile
 from collections.abc import Iterable, Mapping

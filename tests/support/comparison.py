@@ -1,7 +1,5 @@
 """Compares an export with a database in a cluster."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

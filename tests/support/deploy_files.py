@@ -1,7 +1,5 @@
 """Checks the commands and variables in the files of deploy/."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

@@ -3,8 +3,6 @@
 Each of them has a unique `id`. The records of a class are spread over three record clusters, as OrientDB does it.
 """
 
-from __future__ import annotations
-
 import gzip
 import json
 import random

@@ -3,8 +3,6 @@
 Both fail if a promise has no scenario in `make test`, or concerns a fault that no scenario of `.ci/run` causes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import re

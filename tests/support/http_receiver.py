@@ -1,7 +1,5 @@
 """A real HTTP server that receives the reports of webhooks, and heartbeats."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Generates HTTP requests for every route of `quiesce web`. The routes come from the server's own tables."""
 
-from __future__ import annotations
-
 import json
 from typing import NamedTuple
 from urllib.parse import quote

@@ -1,7 +1,5 @@
 """Renders the chart and the manifests, and gives a container's command and environment as Kubernetes does."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Runs real nginx and HAProxy from the text of a configuration, as an ordinary user, in a temporary directory."""
 
-from __future__ import annotations
-
 import contextlib
 import csv
 import os

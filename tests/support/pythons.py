@@ -1,7 +1,5 @@
 """Other versions of Python. They come from conda-forge, and stay in build/."""
 
-from __future__ import annotations
-
 import fcntl
 import pickle
 import shutil

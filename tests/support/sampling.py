@@ -1,7 +1,5 @@
 """Some tests have very many cases. `make test` runs a fixed sample of them, `make test-exhaustive` all."""
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Iterable

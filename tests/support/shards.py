@@ -3,8 +3,6 @@
 After a failure or an interruption, the next run skips the shards that have passed. After success, it runs all again.
 """
 
-from __future__ import annotations
-
 import argparse
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Runs a program on a pseudo-terminal, and types as a person does: only after the program has asked."""
 
-from __future__ import annotations
-
 import os
 import select
 import subprocess

@@ -1,7 +1,5 @@
 """An event loop whose clock jumps to the next timer. Timeouts and sleeps in it do not depend on the machine's speed."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

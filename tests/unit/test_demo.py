@@ -1,7 +1,5 @@
 """The demo must fail if the reads do not move. `.ci/run` runs the demo itself, which covers only the good case."""
 
-from __future__ import annotations
-
 import pytest
 
 from dev.demo.backup import Backup

@@ -1,7 +1,5 @@
 """The fuzz targets accept their seeds. These include each input with which a target has ever failed."""
 
-from __future__ import annotations
-
 import importlib
 
 import pytest

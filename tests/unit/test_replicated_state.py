@@ -1,7 +1,5 @@
 """The format page classifies all replicated state. New state fails here until it has a row."""
 
-from __future__ import annotations
-
 import re
 
 from dev.harness.paths import ROOT

@@ -1,7 +1,5 @@
 """The child processes of a restore drill: one runs the restored node, and one checks its data directory."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from quiesce_cli.terminal.commands.cluster.node import start_node

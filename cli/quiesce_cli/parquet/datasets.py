@@ -1,7 +1,5 @@
 """Plans the layout of a Parquet export: one dataset (a directory of files) per class, and one column per property."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import re

@@ -1,7 +1,5 @@
 """Encodes the records of a dataset as in-memory Parquet files. core/native/src/columns converts the values."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable, Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """The `--webhook` and `--heartbeat` options, shared by the commands that write a recovery kit."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import click

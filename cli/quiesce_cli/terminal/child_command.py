@@ -1,7 +1,5 @@
 """Runs a daemon for `quiesce up` as a child process that does not outlive its parent."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

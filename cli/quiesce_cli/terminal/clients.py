@@ -3,8 +3,6 @@
 Clients from the `connect_*` functions are closed automatically when the command finishes.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

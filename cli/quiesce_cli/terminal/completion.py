@@ -4,8 +4,6 @@ Each function is a click `shell_complete` callback. If the cluster or coordinato
 second, the callback silently returns no completions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterable

@@ -5,8 +5,6 @@ paths. Only the terminal follows the locale: text arguments, prompts and text ou
 in ASCII, which every reader decodes in the same way.
 """
 
-from __future__ import annotations
-
 import codecs
 import io
 import json

@@ -5,8 +5,6 @@ as an alias, because the same word can have a different effect: restic's `forget
 policy. This also keeps a single spelling for each command in scripts and in the documentation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 from typing import cast

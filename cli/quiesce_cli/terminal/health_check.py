@@ -1,7 +1,5 @@
 """Queries a daemon's standard gRPC health service, for `quiesce health` and `quiesce doctor`."""
 
-from __future__ import annotations
-
 import asyncio
 
 import grpc.aio

@@ -1,7 +1,5 @@
 """The entry point of the `quiesce` command. It finds the commands, and turns errors into messages and exit codes."""
 
-from __future__ import annotations
-
 import importlib
 import io
 import os

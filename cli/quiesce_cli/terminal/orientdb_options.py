@@ -1,7 +1,5 @@
 """Generates the flags of `quiesce import` and `quiesce export` from the fields of ImportOptions and ExportOptions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any

@@ -4,8 +4,6 @@ A "part" is a subset of a database, selected with `quiesce recover --class` or `
 same kind of report (`PartReport`), so its plans and results are also formatted here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

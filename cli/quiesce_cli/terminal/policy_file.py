@@ -4,8 +4,6 @@ The keys are the fields of `PolicySpec`, so a new setting needs no code here. Du
 their units instead of as numbers. This module only converts: the coordinator decides which policies are valid.
 """
 
-from __future__ import annotations
-
 import difflib
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A progress bar on a terminal, for long operations."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Asks the coordinators what a repository name refers to. `options.resolve_repository` uses the answer."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import dataclass

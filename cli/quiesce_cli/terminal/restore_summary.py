@@ -1,7 +1,5 @@
 """What `quiesce restore` prints: its plan, and which parts of the old cluster are restored and which are not."""
 
-from __future__ import annotations
-
 import shlex
 from typing import Any
 

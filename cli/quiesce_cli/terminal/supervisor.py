@@ -1,7 +1,5 @@
 """Supervises the daemons of `quiesce up`, with one task each: restarts them when they exit, and stops them in order."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

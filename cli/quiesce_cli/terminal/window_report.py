@@ -1,7 +1,5 @@
 """Describes a repository's recovery window, as text and as JSON."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from quiesce.text import escape_to_single_line, format_amount, format_rfc3339

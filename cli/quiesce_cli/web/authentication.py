@@ -4,8 +4,6 @@ Every request starts out unauthenticated, with a short deadline. Once its user i
 its connection can no longer be evicted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -4,8 +4,6 @@ All data comes from the coordinator, and is read with the logged-in user's crede
 because the page polls.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import shlex

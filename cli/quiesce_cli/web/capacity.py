@@ -4,8 +4,6 @@ Each limited resource is a pool that callers share fairly (see `quiesce_core.ser
 statement runs in a thread with its own memory limit.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections import Counter

@@ -3,8 +3,6 @@
 Each connection takes a pool slot before its TLS handshake, and is closed if its request headers do not arrive in time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -4,8 +4,6 @@ Exports and imports are CPU-intensive, so each runs in a separate thread with it
 the response through a pipe, so it blocks when the client reads slowly.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

@@ -6,8 +6,6 @@ property types, updating a vertex keeps its edges, and deleting a vertex deletes
 /batch runs a list of record operations and statements, and returns the result of the last one.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from datetime import UTC, tzinfo

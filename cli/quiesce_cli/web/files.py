@@ -1,7 +1,5 @@
 """What browsers load besides data: the static files of the status page and of Studio, and the page for a refusal."""
 
-from __future__ import annotations
-
 import base64
 import gzip
 import hashlib

@@ -7,8 +7,6 @@ Headlines only state facts. Problems that need an operator are reported as condi
 which the page shows above the headline.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import date, datetime, timedelta, tzinfo

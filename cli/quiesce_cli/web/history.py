@@ -1,7 +1,5 @@
 """The status page's History view, which lists a database's statements with the commands that undo them."""
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 from collections.abc import Mapping

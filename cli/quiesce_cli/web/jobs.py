@@ -4,8 +4,6 @@ The buttons call the coordinator with the logged-in user's token, so the coordin
 the audit log, just as it does for `quiesce backup`. This process only decides whether to show the buttons.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

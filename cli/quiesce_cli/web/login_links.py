@@ -7,8 +7,6 @@ The secret is in the URL's fragment, which browsers send neither to a server nor
 script posts it, so a program that merely fetches the link, for example to show a preview, does not use it up.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Callable

@@ -5,8 +5,6 @@ and may remove a path prefix. The operator therefore states that address, as wit
 `X-Forwarded-*` headers are never read, because a proxy that does not set them passes on whatever a caller has forged.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from http import HTTPStatus

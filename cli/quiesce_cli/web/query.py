@@ -1,7 +1,5 @@
 """The `quiesce.v1.Query` service, which runs SQL for gRPC clients. It shares the HTTP server's sessions and limits."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

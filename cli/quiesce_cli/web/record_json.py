@@ -4,8 +4,6 @@ The format differs from the export format in three ways: dates are strings in th
 looks like a record id is a link, and a nested object with a record id is a link to that record.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from base64 import b64encode

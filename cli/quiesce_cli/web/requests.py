@@ -1,7 +1,5 @@
 """Building blocks for HTTP handlers: the request object with its memory and time limits, and OrientDB-style errors."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping

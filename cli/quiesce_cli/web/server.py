@@ -3,8 +3,6 @@
 It serves OrientDB's HTTP interface and the status page, which use separate session cookies and error formats.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

@@ -4,8 +4,6 @@ A session is identified by a cookie. A login is a cluster client that holds a us
 sessions with the same user name and password.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hmac

@@ -5,8 +5,6 @@ In a URL path, `shop@ID@REPOSITORY` refers to database `shop` in a snapshot, whe
 checks the user's rights.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shlex

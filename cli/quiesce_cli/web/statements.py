@@ -3,8 +3,6 @@
 Parsing the SQL, executing it and rendering the response all happen in a worker thread, off the event loop.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterable, Iterator, Sequence

@@ -3,8 +3,6 @@
 Each request runs with the logged-in user's rights. The page can start and cancel backups, but cannot change any data.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

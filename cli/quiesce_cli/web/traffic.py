@@ -3,8 +3,6 @@
 Each node keeps its own history, so the chart is complete even if the page is opened in the middle of a backup.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Clients for user management and for the audit log."""
 
-from __future__ import annotations
-
 import builtins
 from collections import deque
 from collections.abc import Sequence

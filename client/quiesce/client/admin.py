@@ -1,7 +1,5 @@
 """The client for node administration: membership, status, leases and leadership."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque

@@ -1,7 +1,5 @@
 """`AsyncClient`, the entry point for applications. It connects to a cluster, and lists, creates and drops databases."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Finds the members of a cluster, tracks which node is drained, and probes failed nodes until they serve again."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterable, Sequence

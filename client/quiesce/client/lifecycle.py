@@ -8,8 +8,6 @@ So idle clients release their threads and channels before a fork, and reconnect 
 stopped, the parent continues undisturbed, and the child refuses to touch gRPC.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import gc

@@ -4,8 +4,6 @@ The loop and its thread start with the first call. They stop when the client is 
 the process forks or exits. A ConnectionPool disconnects when its loop stops, so stopping the loop releases everything.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import weakref

@@ -4,8 +4,6 @@ The record is read, passed to the application's function, and written back only 
 conflict, the cycle is repeated. The function's change is never applied twice, even if a response is lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Protocol

@@ -3,8 +3,6 @@
 A result's `log_index` attribute is the log index of the state that it reflects.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator, Generator, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Self

@@ -5,8 +5,6 @@ error that ends the call. `quiesce.client.watchdog` decides when an attempt leav
 Many concurrent attempts wait for their deadlines and probes on one `SharedTimer`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

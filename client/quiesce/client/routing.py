@@ -10,8 +10,6 @@ alias. A route gets calls only after it is confirmed, which means that a node of
 another network, an advertised address may lead nowhere, or to an unrelated server.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum

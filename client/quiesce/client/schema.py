@@ -5,8 +5,6 @@ again, and the cluster rejects it because the object already exists. `is_applied
 the request, which makes these changes safe to retry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 

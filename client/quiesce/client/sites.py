@@ -5,8 +5,6 @@ one cluster at a time, and sends that cluster's id with each call. `choose_first
 define which one. `PrimaryTracker` applies these rules in the background, so they add no latency to normal calls.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Sequence

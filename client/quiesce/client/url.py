@@ -4,8 +4,6 @@ The scheme is optional, so a plain list of addresses is also a valid URL. A URL 
 move that token into any other part. Error messages therefore only quote parts that cannot be a token.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Sequence

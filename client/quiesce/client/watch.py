@@ -4,8 +4,6 @@ Every response carries a token that marks its position in the log. If a node fai
 from the last token, without gaps or duplicates.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 from collections.abc import AsyncGenerator, Iterator

@@ -11,8 +11,6 @@ A session belongs to one cluster. A promoted standby has the old primary's write
 sent to a new primary only if it is certain that the old primary did not apply it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import OrderedDict, deque

@@ -4,8 +4,6 @@ An error consists of a reason, such as UNKNOWN_DATABASE, and string fields, such
 rebuilds the exception and its message from these two. Each reason is an exception class with a message template.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import shlex

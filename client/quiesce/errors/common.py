@@ -1,7 +1,5 @@
 """Error classes that are raised in many places, or that are the base classes of more specific errors."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from datetime import UTC

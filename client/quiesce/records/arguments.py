@@ -4,8 +4,6 @@ Most functions take the argument's name and value, and return the value if it is
 InvalidRequest, with a message that shows the argument, the invalid value and what was expected.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import timedelta
 from typing import Any, cast

@@ -7,8 +7,6 @@ The nodes do not check values against their type codes when they store a body. A
 therefore decoded as plain JSON, as in OrientDB. Otherwise one such record would make its whole class unreadable.
 """
 
-from __future__ import annotations
-
 import base64
 import functools
 import math

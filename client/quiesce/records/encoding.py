@@ -3,8 +3,6 @@
 Types that JSON cannot express are listed in the body's `@fieldTypes` string. decoding.py does the reverse.
 """
 
-from __future__ import annotations
-
 import base64
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence

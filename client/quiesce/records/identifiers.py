@@ -1,7 +1,5 @@
 """The base class for string identifiers that consist of several parts, such as the record id `#6:0`."""
 
-from __future__ import annotations
-
 from typing import Any, Self
 
 from quiesce.errors import InvalidRequest

@@ -1,7 +1,5 @@
 """Converts rows, records and results to plain JSON for applications. Unlike a record body, this JSON loses types."""
 
-from __future__ import annotations
-
 import base64
 import dataclasses
 import json

@@ -3,8 +3,6 @@
 NumPy and pandas values are recognized by the module name of their class, so neither library has to be imported.
 """
 
-from __future__ import annotations
-
 from datetime import datetime
 from enum import Enum
 from typing import Any

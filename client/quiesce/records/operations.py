@@ -1,7 +1,5 @@
 """Builders for the operations that applications pass to `write`. Each operation changes or checks one record."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

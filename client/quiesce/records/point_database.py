@@ -4,8 +4,6 @@ One implementation reads a repository directly, and the other fetches the record
 lives in the client library because the second implementation does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple, Protocol
 

@@ -1,7 +1,5 @@
 """The rows, records and statement results that applications receive, and `RawRecord`, the undecoded form."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from enum import IntEnum

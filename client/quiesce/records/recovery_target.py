@@ -1,7 +1,5 @@
 """Parses and formats recovery targets, such as the values of `--at` and `--before`. All programs share this code."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from datetime import UTC, datetime, time, timedelta

@@ -1,7 +1,5 @@
 """Lookups in a database schema. SQL, the nodes, recoveries, imports and exports all share this model."""
 
-from __future__ import annotations
-
 import copy
 import json
 from collections import Counter

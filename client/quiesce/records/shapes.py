@@ -5,8 +5,6 @@ equals signs. For example, `[*t]` is a list of DATETIMEs. The shape is empty if 
 The grammar is in docs/formats/record.md.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 A temporary id has a position below -1. See docs/decisions/0110-transactions.md.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

@@ -4,8 +4,6 @@ Each type subclasses the closest Python type and compares equal to it. The subcl
 so that a record keeps its types when it is read and written back.
 """
 
-from __future__ import annotations
-
 import operator
 import re
 import struct

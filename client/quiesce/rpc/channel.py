@@ -1,7 +1,5 @@
 """Creates all gRPC channels, so that they share the same limits, keepalive settings and TLS checks."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Explains why a connection could not be established. gRPC reports the cause only in the text of its error."""
 
-from __future__ import annotations
-
 import re
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Converts protobuf responses to the models in `quiesce.models`, and Python arguments to protobuf field values."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Iterable, Iterator

@@ -4,8 +4,6 @@ Each client keeps its own credentials, so one program can use several clusters. 
 saved contexts only supply defaults.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextvars import ContextVar

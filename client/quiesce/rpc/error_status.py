@@ -3,8 +3,6 @@
 An error is sent as a google.rpc.Status with an ErrorInfo detail, plus a RetryInfo detail if it is retryable.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NoReturn, cast
 

@@ -4,8 +4,6 @@ The client's models, the generator that writes them, and the command line's JSON
 generator runs before the message classes exist, so this module must not import them.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Iterator

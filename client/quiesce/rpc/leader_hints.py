@@ -1,7 +1,5 @@
 """The metadata with which a client and a node that forwards its calls talk about the leader."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

@@ -3,8 +3,6 @@
 The remedies for HTTP statuses also apply to a proxy in front of a bucket.
 """
 
-from __future__ import annotations
-
 import re
 
 import grpc

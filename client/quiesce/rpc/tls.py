@@ -4,8 +4,6 @@ The CA file is reloaded when it changes, so a CA can be rotated without a restar
 for example while it is being copied, the previous certificates remain in use.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

@@ -5,8 +5,6 @@
 The format of index keys is described in docs/formats/index-key.md.
 """
 
-from __future__ import annotations
-
 import base64
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence

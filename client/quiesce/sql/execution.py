@@ -3,8 +3,6 @@
 Both retry with a new view if a node fails before the statement has returned a row or changed a record.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Sequence
 from dataclasses import dataclass, field, replace
 

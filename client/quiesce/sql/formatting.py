@@ -1,7 +1,5 @@
 """Converts the syntax tree back to text, for column names and query plans. The result can be parsed again."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any

@@ -3,8 +3,6 @@
 `query_point_database` runs one query. `PointScriptSession` runs several statements with variables, as the console does.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Container, Generator, Iterable, Iterator, Sequence
 from typing import Any, NoReturn

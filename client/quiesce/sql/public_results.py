@@ -3,8 +3,6 @@
 The conversion happens last, so that only the rows returned to the application incur its cost.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Generator
 from typing import Any

@@ -3,8 +3,6 @@
 Writes use optimistic concurrency control, so this module also defines the conflict errors and the retry backoff.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from typing import NamedTuple

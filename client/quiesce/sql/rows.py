@@ -1,7 +1,5 @@
 """The engine's internal row types, for stored records and computed rows, and the size limit on computed values."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import UTC, tzinfo

@@ -5,8 +5,6 @@ transaction stages its writes in the client until COMMIT. The session records th
 it can *replay* them on a new view after a conflict (COMMIT RETRY) or, in a script, after a node failure.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence

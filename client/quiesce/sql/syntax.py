@@ -3,8 +3,6 @@
 Schema statements are defined in schema_statements.py, and console commands in parsing/console_statements.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, fields, replace
 from enum import StrEnum

@@ -4,8 +4,6 @@ Records store times as epoch milliseconds. Rows carry them in the database's tim
 formatting use that zone.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Container, Iterator
 from contextlib import suppress

@@ -5,8 +5,6 @@ overlaid on the view so that the transaction reads its own writes. The commit se
 version checks. See docs/decisions/0110-transactions.md.
 """
 
-from __future__ import annotations
-
 import contextlib
 from bisect import bisect_right
 from collections import Counter, defaultdict

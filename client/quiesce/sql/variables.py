@@ -4,8 +4,6 @@ Before a statement runs, each variable in its syntax tree is replaced by its val
 `bind_current_row` does the same for `$parent.$current` in a correlated subquery.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields, is_dataclass, replace
 from typing import Any, cast

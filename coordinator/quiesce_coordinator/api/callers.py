@@ -1,7 +1,5 @@
 """Authenticates callers. A coordinator has no user table of its own, so it asks the cluster to look up each token."""
 
-from __future__ import annotations
-
 import time
 
 from quiesce.caching import load_in_task

@@ -7,8 +7,6 @@ work while there is none. A handler that needs the leader raises CoordinatorNotL
 * **A stream follows its job** to the next leader, because the job itself continues there.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy

@@ -1,7 +1,5 @@
 """Converts a job's state changes into a progress stream that is short enough to read, for example in `grpcurl`."""
 
-from __future__ import annotations
-
 from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.v1.jobs_pb2 import Job, JobProgress
 from quiesce_coordinator.jobs.progress import get_current_step

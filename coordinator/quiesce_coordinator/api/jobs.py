@@ -6,8 +6,6 @@ Jobs can contain database names and record values, so every job goes through `re
 # gRPC determines the names and arguments of the handlers.
 # ruff: noqa: N802, ARG002
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import time

@@ -5,8 +5,6 @@ The main repository is the one that currently receives the backups. That is usua
 configuration change.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -3,8 +3,6 @@
 Each call stages its file in a spool directory, and runs the import or export in a child process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

@@ -3,8 +3,6 @@
 The coordinator itself never imports this module, so it does not load the code for OrientDB's format.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Iterator

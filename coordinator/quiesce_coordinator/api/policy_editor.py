@@ -3,8 +3,6 @@
 So every way of changing a policy accepts the same settings, and needs the same confirmations.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter

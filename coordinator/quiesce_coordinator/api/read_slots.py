@@ -7,8 +7,6 @@ On a slow link, one read can take longer than any deadline. If its caller times 
 next repository request, and a retry of the call resumes it. Nothing is downloaded twice, or without a caller.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import defaultdict

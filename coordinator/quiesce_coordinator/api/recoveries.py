@@ -6,8 +6,6 @@ The server checks the rights that a request needs before its handler runs. See `
 # gRPC determines the names and arguments of the handlers.
 # ruff: noqa: N802, ARG002
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy

@@ -10,8 +10,6 @@ lists the snapshots and the newest group of change files, to notice what has cha
 # gRPC determines the names and arguments of the handlers.
 # ruff: noqa: N802, ARG002
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

@@ -4,8 +4,6 @@
 find snapshots that the settings newly apply to.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import sys

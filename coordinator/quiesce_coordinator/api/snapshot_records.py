@@ -8,8 +8,6 @@ a user with the `reader` role could then block retention.
 # gRPC determines the names and arguments of the handlers.
 # ruff: noqa: N802, ARG002
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterable, Iterator
 from dataclasses import dataclass

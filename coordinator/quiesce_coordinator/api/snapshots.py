@@ -3,8 +3,6 @@
 # gRPC determines the names and arguments of the handlers.
 # ruff: noqa: N802, ARG002
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy

@@ -1,7 +1,5 @@
 """Helpers for gRPC calls that upload or download a file, with a timeout per message and flow control for uploads."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

@@ -8,8 +8,6 @@ Every read in this module is confirmed by a majority of the voters, so that one 
 rollback.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 from collections.abc import AsyncGenerator, Awaitable, Callable

@@ -5,8 +5,6 @@ coordinator switches to the new cluster only if it descends from the old one. An
 installation or the result of a wrong address, so an operator must decide.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Sequence

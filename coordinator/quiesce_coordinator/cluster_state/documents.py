@@ -4,8 +4,6 @@ Coordinators keep all their state there, so that another coordinator can take ov
 concurrency control: a write fails if another process has changed the document since it was read.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass

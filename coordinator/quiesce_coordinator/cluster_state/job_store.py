@@ -1,7 +1,5 @@
 """Stores jobs in the system database, as serialized `Job` messages. Each kind of job has its own class and history."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 from collections.abc import Mapping, Sequence

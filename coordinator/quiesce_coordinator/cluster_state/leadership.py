@@ -7,8 +7,6 @@ TTL. Clocks of different machines are never compared. The leader measures the TT
 it always considers the lease expired before any other coordinator does.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Coroutine, Sequence

@@ -5,8 +5,6 @@ Snapshots do not include the roster, so a promoted standby does not expect any s
 All times are Unix milliseconds on the clocks of the primary's site, so clock skew between the sites does not matter.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 import msgspec

@@ -4,8 +4,6 @@ An alert is a condition that was sent. It is "firing" until a second notificatio
 debounces conditions and suppresses duplicates between coordinators. `webhook.py` does all I/O.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace

@@ -5,8 +5,6 @@ document stays unchanged for several of its own renewals. Counting renewals inst
 appears down just because the cluster cannot accept writes. Coordinators need no connection to each other for this.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Mapping

@@ -4,8 +4,6 @@ The receiver, such as Healthchecks or Uptime Kuma, raises an alarm when the hear
 works even if all daemons are down.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Mapping

@@ -5,8 +5,6 @@ cluster, which an intruder on a node can forge. Each coordinator therefore appli
 the repository. A fault becomes an incident only if its ordinary condition stays absent, so it is never reported twice.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import secrets

@@ -4,8 +4,6 @@ A node is judged by its progress, never by its heartbeats. There are two sources
 that it takes to store entries as measured by the leader. Either one is enough.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from quiesce.errors import AwaitingReplacement, NodeRepairing, QuiesceError

@@ -1,7 +1,5 @@
 """The coordinator's Prometheus metrics. They are computed without I/O, from the same state as the conditions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 
 from prometheus_client import Metric

@@ -4,8 +4,6 @@ The monitor runs in every coordinator, not only in the leader. The `Conditions` 
 all report its cached results.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

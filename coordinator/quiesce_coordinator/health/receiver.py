@@ -1,7 +1,5 @@
 """The HTTP client for webhooks and heartbeats. It never blocks the event loop, and never reveals the secret URL."""
 
-from __future__ import annotations
-
 import asyncio
 import urllib.request
 from http.client import HTTPException

@@ -1,7 +1,5 @@
 """The health report, which lists the conditions. Coordinators build it, and commands and the status page fetch it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import replace

@@ -8,8 +8,6 @@ The "observer" is the process that collected the state. It is normally a coordin
 it is a command that could not get a report from any coordinator.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Health rules for a standby, and for a primary that has standbys. `rules.find_conditions` calls them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from quiesce.errors import PromotionNotTrusted

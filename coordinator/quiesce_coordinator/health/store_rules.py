@@ -1,7 +1,5 @@
 """Health rules for the nodes' stores: damage, divergence, repairs and scrubs. `rules.find_conditions` calls them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from quiesce.errors import NodeRepairing, QuiesceError

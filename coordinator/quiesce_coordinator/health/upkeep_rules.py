@@ -4,8 +4,6 @@ Every kind of work raises `upkeep-failed` by default, so that a newly added kind
 suppressed only while a more specific condition is actually reporting the same failure.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from quiesce_coordinator.health.conditions import Condition, Severity

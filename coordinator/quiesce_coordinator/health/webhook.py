@@ -6,8 +6,6 @@ Incidents never pass through the alert logs, because an intruder on a node can f
 incidents that it saw, in requests of their own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

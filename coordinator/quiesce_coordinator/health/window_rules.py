@@ -1,7 +1,5 @@
 """Health rules for what each repository can restore, based on the checks in `upkeep/repository_monitor.py`."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Broadcasts the progress of a job to any number of subscribers, without ever blocking the job."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator

@@ -11,8 +11,6 @@ begun an attempt yet.
 **Idempotency.** A request that repeats an earlier request id of its user returns the job that the first one started.
 """
 
-from __future__ import annotations
-
 import abc
 import asyncio
 import contextlib

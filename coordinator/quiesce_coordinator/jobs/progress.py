@@ -1,7 +1,5 @@
 """Computes the percentage and remaining time of a job's step on the coordinator, so that all clients agree on them."""
 
-from __future__ import annotations
-
 from quiesce.v1.jobs_pb2 import Job, StepProgress
 from quiesce_core.base.rates import RateEstimator
 

@@ -5,8 +5,6 @@ any node starts loading, and a node that finishes also records its restore reque
 which nodes still need the data, and which request to send them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Collection, Sequence

@@ -3,8 +3,6 @@
 They are separate from restore.py, because `quiesce status` needs them and must not import the repository code.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Collection
 

@@ -4,8 +4,6 @@ A job handler returns its result as a partial `Job` that contains only the final
 The runner merges that result into the stored job.
 """
 
-from __future__ import annotations
-
 from quiesce.errors import (
     ConstraintViolated,
     DuplicateKey,

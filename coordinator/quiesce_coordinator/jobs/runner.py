@@ -5,8 +5,6 @@ version conflict means that another coordinator took over the job, and cancels t
 use `commit` as a fence before an action that only the job's current owner may take.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy

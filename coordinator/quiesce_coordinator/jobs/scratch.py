@@ -1,7 +1,5 @@
 """Directories for the temporary files of jobs, calls and child processes."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

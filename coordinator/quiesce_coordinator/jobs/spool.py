@@ -1,7 +1,5 @@
 """Temporary storage for uploads and downloads. Each caller gets a fair share of the directories and of the space."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

@@ -9,8 +9,6 @@ threads for callers are separate from those for the coordinator's own work, so t
 caller's requests get the caller's deadline, while jobs and upkeep wait out an outage: see storage/gateway.py in core.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

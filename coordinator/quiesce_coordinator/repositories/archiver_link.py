@@ -4,8 +4,6 @@ Restore points, history, undo and diff all wait here. They learn of each change 
 and can order a file ahead of the regular interval.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterator, Sequence

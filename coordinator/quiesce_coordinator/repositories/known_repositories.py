@@ -8,8 +8,6 @@ Anyone with a node's key can change or accept what the cluster has recorded. The
 `min_lock_days` therefore takes precedence over the recorded lock period (decision 0090).
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Mapping

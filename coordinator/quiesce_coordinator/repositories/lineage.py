@@ -6,8 +6,6 @@ new snapshots must not displace the ones that contain the real data. See docs/de
 Confirming a rollback with `quiesce snapshots accept-loss` starts a new timeline. See docs/formats/archive.md, "Terms".
 """
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ Users typically search right after a mistake, while the archive is still a few s
 waits until the archive contains all writes that were acknowledged before the call (neondatabase/neon#2579).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

@@ -1,7 +1,5 @@
 """Threads for blocking calls that may hang forever, for example on a dead mount: a limit, and cooperative stopping."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

@@ -4,8 +4,6 @@ The result depends neither on the current date nor on the time zone. Equivalent 
 interval of one day, therefore have exactly the same cadence.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise, takewhile

@@ -4,8 +4,6 @@ A run is one backup or restore drill that a policy starts. All classes here are 
 modified copies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime

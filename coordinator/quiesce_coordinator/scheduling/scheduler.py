@@ -9,8 +9,6 @@ A caller can also request a backup with a policy. Such a job is no run of the ti
 never causes a scheduled run to be skipped. The scheduler only records its snapshot, for copies and retention.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import replace

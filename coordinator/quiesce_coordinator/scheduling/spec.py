@@ -3,8 +3,6 @@
 Policies are immutable but protobuf messages are not, so always copy a policy's settings before modifying them.
 """
 
-from __future__ import annotations
-
 import copy
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Stores policies in the system database, and encodes them for manifests, so that a restore brings them back."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 

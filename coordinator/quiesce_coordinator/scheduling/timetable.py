@@ -5,8 +5,6 @@ before it carries out the decisions. A run is identified by its due time and att
 next coordinator can find the run's job, or start it if it does not exist.
 """
 
-from __future__ import annotations
-
 import zlib
 from dataclasses import dataclass, field, replace
 

@@ -4,8 +4,6 @@ A wall time is what the local clock shows. Because of daylight saving time (DST)
 clocks go back, and not at all when they skip forward over it.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Protocol

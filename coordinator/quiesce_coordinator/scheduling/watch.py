@@ -5,8 +5,6 @@ every load, so a coordinator never acts on settings that it has not compared. It
 anything that is stored in the cluster could be forged together with the policy.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -5,8 +5,6 @@ settings alone, so it does not depend on a repository being reachable. It has no
 would add up to any reduction.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ reads every configured repository. Each call has a timeout, because some reposit
 the primary.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -5,8 +5,6 @@ itself when it finds a valid one. This cannot stop a primary that has no coordin
 repositories.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Sequence
 from functools import partial

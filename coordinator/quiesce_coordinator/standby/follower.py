@@ -5,8 +5,6 @@ follower resumes at the cursor: the archive position that the nodes store togeth
 request includes the cursor that it expects, so two concurrent followers do no harm.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable

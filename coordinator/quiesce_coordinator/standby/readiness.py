@@ -4,8 +4,6 @@ A demotion stops all writes until a standby is promoted. The check therefore rec
 and waits until a standby reaches it. The cluster keeps accepting writes in the meantime.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

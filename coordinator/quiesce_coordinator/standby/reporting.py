@@ -4,8 +4,6 @@ Reports are written only while the primary requests them. As a result, a standby
 cluster without a declared standby makes no extra repository requests.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 

@@ -4,8 +4,6 @@ The follower cannot tell an idle primary from a lost file, a file deleted by ret
 the separate check, the standby would stop silently, as in benbjohnson/litestream#1515.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 
 from quiesce.errors import FollowerFailed, PromotionUnfinished, QuiesceError, StandbyObsolete, StandbyStopped

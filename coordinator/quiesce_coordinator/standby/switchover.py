@@ -8,8 +8,6 @@ can be repeated after a crash at any step. See docs/decisions/0180.
 """
 
 # ruff: noqa: ARG002, N802
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence

@@ -3,8 +3,6 @@
 All times are Unix milliseconds.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from quiesce.limits import CHILD_MEMORY_BYTES

@@ -12,8 +12,6 @@ It is a separate process because its work would delay the daemon's lease renewal
 be stopped in the daemon. Its priority is not lowered, because it must keep up with writes. See docs/decisions/0120.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

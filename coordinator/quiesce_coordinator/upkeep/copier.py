@@ -5,8 +5,6 @@ The policy only records up to which snapshot everything was copied. The copier a
 whether there are new changes, so an idle cluster causes few repository requests.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import defaultdict

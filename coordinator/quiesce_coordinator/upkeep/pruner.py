@@ -5,8 +5,6 @@ step deletes one snapshot and is safe to repeat after a crash. No state is kept 
 contents show what remains to be done.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

@@ -7,8 +7,6 @@ its inputs change, on request, and when its period or backoff expires.
 A new leader runs every item once, so an item must derive the remaining work from the repository and the cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

@@ -9,8 +9,6 @@ Everything is derived from the policy's first repository, so any coordinator can
   are the same records.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 

@@ -10,8 +10,6 @@ There are three work items per repository:
 Quiesce leaves a deletion marker when it deletes a snapshot. Any snapshot that disappears without one is reported.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import shlex

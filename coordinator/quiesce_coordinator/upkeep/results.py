@@ -1,7 +1,5 @@
 """The kinds of upkeep and their latest results. The leader stores the results, and every coordinator reports them."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import NamedTuple
 

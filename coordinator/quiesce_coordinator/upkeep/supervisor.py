@@ -4,8 +4,6 @@ Each run enables or disables the cluster's change log to match the policies, and
 exits. The queue then starts the next run. Meanwhile, the supervisor passes the archiver's progress on to the cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Iterator, Sequence

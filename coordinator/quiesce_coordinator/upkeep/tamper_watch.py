@@ -6,8 +6,6 @@ repository with its own memory, and decides by itself whether retention would ha
 In a locked bucket, its first memory includes the recent deletions, because they may have happened while it was down.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

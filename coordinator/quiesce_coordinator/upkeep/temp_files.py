@@ -3,8 +3,6 @@
 This is upkeep rather than a step of the backup, so that a failure raises a condition and does not stop the backups.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from functools import partial

@@ -10,8 +10,6 @@ make earlier times restorable for a while, but its deletion is no loss.
 This module does no I/O once the timeline's coverage is loaded.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Finds a process's cgroups and the CPU limit that they impose. Supports cgroup v1 and v2."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

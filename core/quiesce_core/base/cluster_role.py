@@ -1,7 +1,5 @@
 """Builds the error that nodes and coordinators return for a change that only the primary cluster accepts."""
 
-from __future__ import annotations
-
 from quiesce.errors import NotApplied, ReadOnlyCluster
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_STANDBY, Replication
 

@@ -4,8 +4,6 @@ A new file survives a power failure only if both its content and its directory e
 takes care of both.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

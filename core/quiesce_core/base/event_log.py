@@ -5,8 +5,6 @@ events to its log, and a child process forwards them to its daemon. A command pr
 is set, much like restic's DEBUG_LOG. Events must never contain record data or secrets.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Callable, Iterator

@@ -9,8 +9,6 @@ The `QUIESCE_FAILPOINT` environment variable activates one failpoint:
 `tests/robustness/crashes` lists the failpoints and tests each of them.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -4,8 +4,6 @@ A lock is released when its descriptor is closed or the process exits, even if i
 inherit it.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Finds the host names and IP addresses at which other machines can reach this one."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import socket

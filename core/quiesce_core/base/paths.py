@@ -4,8 +4,6 @@ An address is a local path, a `file://` URL, or a bucket URL. Parsing them all h
 becomes a local directory named `s3:`, and that each repository has one canonical address.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ These files are private to the daemons' user, so operators reach for `sudo`. But
 closed to the daemons. `refuse_root_in_foreign_directory` prevents that, and the other functions find and explain it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

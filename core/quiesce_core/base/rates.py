@@ -1,7 +1,5 @@
 """Rates over a sliding window: estimates the throughput of long-running work, and limits how often an event occurs."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable

@@ -4,8 +4,6 @@ They are not configurable, because they adapt to the link's measured bandwidth. 
 explains how they apply, and docs/guide/repositories.md documents them for operators.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 

@@ -1,7 +1,5 @@
 """A bandwidth limiter whose rate can be changed during a transfer."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -17,8 +17,6 @@ A notification carries no data. The task reads the current state again, so sever
             await changes.wait()
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import math

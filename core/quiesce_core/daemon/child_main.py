@@ -4,8 +4,6 @@ It reads a task from standard input, calls `function(task, parent)`, and reports
 be a coroutine function. The type annotation of its `task` parameter determines how the task is decoded.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import os

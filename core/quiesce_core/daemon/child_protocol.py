@@ -8,8 +8,6 @@ After a package upgrade, a daemon that has not been restarted launches children 
 therefore add optional fields to tasks and reports, but must not remove or change any. `make test-upgrade` checks this.
 """
 
-from __future__ import annotations
-
 import base64
 import os
 import threading

@@ -9,8 +9,6 @@ other failure raises `ChildFailed`. The child is killed when the block exits or 
 creates the process, and `child_main.py` implements the child's side.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

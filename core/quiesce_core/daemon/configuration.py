@@ -4,8 +4,6 @@ Flags override the environment, which overrides the file. Each setting has a par
 the raw value from any of these sources. Parsers raise InvalidConfiguration with a message that starts with the key.
 """
 
-from __future__ import annotations
-
 import os
 import tomllib
 from collections.abc import Callable, Mapping, Sequence

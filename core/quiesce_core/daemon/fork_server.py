@@ -11,8 +11,6 @@ A request is a `ChildLaunch` with four sockets: the child's three standard strea
 writes two lines to the status socket: the child's pid (or a negated errno), and later its exit code.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

@@ -4,8 +4,6 @@ The system's resolver has timeouts of its own: glibc asks the second name server
 would cancel every lookup just before it succeeds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress

@@ -5,8 +5,6 @@ log lines. So a write only appends to a bounded queue, and a background thread d
 `non-blocking` logging mode. Code that ends the process without running the `atexit` handlers must call `flush_logs`.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import io

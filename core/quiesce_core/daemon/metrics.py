@@ -5,8 +5,6 @@ state is not thread-safe. Anyone may call the endpoint, and its threads compete 
 lock, so their processor time is limited.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib

@@ -1,7 +1,5 @@
 """Process-level support for daemons: startup and exit, logging, heap trimming, and systemd notifications."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ctypes

@@ -5,8 +5,6 @@ requests to their parent. They do not come from the fork server, because command
 none.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -3,8 +3,6 @@
 Records, classes, indexes and record clusters are compared.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path

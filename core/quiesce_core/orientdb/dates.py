@@ -5,8 +5,6 @@ later write dates in embedded documents as `yyyy-MM-dd HH:mm:ss`. Both forms use
 export does not record.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field

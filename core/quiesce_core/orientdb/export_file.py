@@ -1,7 +1,5 @@
 """The destination of an export: a stream, or a file that gets its final name only when it is complete."""
 
-from __future__ import annotations
-
 import contextlib
 import zlib
 from pathlib import Path

@@ -10,8 +10,6 @@ Without them, OrientDB's importer fails on a missing class when run with `-prese
 database that no user can log in to.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ The order of sections and keys matters, because the importer fails on most other
 along with all links to their records.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from binascii import b2a_base64

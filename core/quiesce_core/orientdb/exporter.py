@@ -1,7 +1,5 @@
 """Exports a database in OrientDB's JSON format. All data comes from one scan, so the file is consistent."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from dataclasses import asdict, dataclass, field

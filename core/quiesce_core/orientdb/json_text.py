@@ -9,8 +9,6 @@ In a property's default value and pattern, the importer removes each double quot
 it. The default value `sequence("s").next()` would then make every insert fail.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any

@@ -7,8 +7,6 @@ OrientDB's importer treats every string that looks like a record id as a link, u
 string. This module follows the same rules.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Any

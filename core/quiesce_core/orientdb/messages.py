@@ -4,8 +4,6 @@ A coordinator's child process turns progress callbacks into responses. The calle
 callbacks, so that it can treat a remote import like a local one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import asdict, fields
 from pathlib import Path

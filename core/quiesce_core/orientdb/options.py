@@ -4,8 +4,6 @@ A declaration contains the option's name in OrientDB's console, its command-line
 console, the command line and the coordinator all share one definition.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, fields, replace

@@ -6,8 +6,6 @@ in OrientDB's usual form. For any other value, the standard library's C scanner 
 on a Latin-1 view of the bytes, so that character offsets equal byte offsets.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import re

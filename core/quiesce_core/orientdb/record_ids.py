@@ -1,7 +1,5 @@
 """A compact set of all record ids in an export, and the mapping to new ids for imports that renumber records."""
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The general parser for one record of an export. Most records take the faster path in core/native/src/export."""
 
-from __future__ import annotations
-
 import binascii
 import json
 import re

@@ -4,8 +4,6 @@ It collects the schema, the other sections and the record ids, but not the recor
 narrows the survey to the classes and record clusters that the import options select.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path

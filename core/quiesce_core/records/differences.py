@@ -1,7 +1,5 @@
 """Compares documents and schemas, and reports the path of each difference."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any

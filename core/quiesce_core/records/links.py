@@ -1,7 +1,5 @@
 """Finds the links in documents, in order to count dangling links and to translate links to new record ids."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field

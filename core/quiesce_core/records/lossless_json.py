@@ -1,7 +1,5 @@
 """Lossless JSON for record bodies. Parsing preserves every digit, the order of keys, and repeated keys."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 The scan's messages stay serialized, because native code formats their records.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Container
 from contextlib import aclosing

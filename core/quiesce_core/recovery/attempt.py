@@ -1,7 +1,5 @@
 """The interface between a recovery engine and the coordinator job that runs it."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
 

@@ -9,8 +9,6 @@ record (the taker) claims a key that another record (the giver) releases.
 Obstacles mention record ids, properties and indexes, but never values, which the user may not be allowed to read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 

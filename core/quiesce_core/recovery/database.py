@@ -8,8 +8,6 @@ The engine does not clean up after a failure, because it may be killed at any ti
 database instead: see `hidden.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Iterator, Sequence

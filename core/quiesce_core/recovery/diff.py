@@ -8,8 +8,6 @@ Two recovery points are compared only in the pages that differ. `open_current_st
 archive to the live database, which can only be read as a whole.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass
 from itertools import chain

@@ -4,8 +4,6 @@ Diff, recover and undo all use `list_different_fields`, so they agree on whether
 record are replaced, the other fields are preserved byte for byte.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Collection, Iterable, Iterator, Mapping

@@ -5,8 +5,6 @@ nor publish. The database stores the job id as its `request_id` even after it is
 whether an interrupted attempt succeeded.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable
 

@@ -4,8 +4,6 @@ No running cluster is needed. Normally the coordinator calls `read_history` on b
 `--repository ADDRESS`, the CLI calls it directly.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Iterator
 from dataclasses import replace

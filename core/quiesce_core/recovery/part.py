@@ -13,8 +13,6 @@ If a recovery is interrupted, running it again completes it. The new run recogni
 recovered by their high version (the *version floor*), because a list of their ids would be unbounded.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Iterator, Sequence

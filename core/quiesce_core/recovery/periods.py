@@ -3,8 +3,6 @@
 Each end is a time or a name. A name stands for an exact position in the cluster's history.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import NamedTuple

@@ -24,8 +24,6 @@ The tasks of an undo come from `tracing.py`, and follow these additional rules:
 The result does not depend on how the tasks are split into writes, as long as their order is preserved: see `Stage`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import IntEnum

@@ -5,8 +5,6 @@ contain such records are read, and all reads finish before the first write. The 
 links between the selection and that record.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter

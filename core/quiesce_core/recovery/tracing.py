@@ -21,8 +21,6 @@ The existence of the record is traced like one more field. Bags (the edge lists 
 instead, so that a later edge does not conflict with the undo: see `_LinkTrace`, and docs/decisions/0126.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from typing import NamedTuple

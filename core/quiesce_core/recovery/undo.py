@@ -13,8 +13,6 @@ All writes of an undo form one statement, which can itself be undone. If an undo
 completes it. See docs/decisions/0126.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Iterator
 from itertools import chain, groupby

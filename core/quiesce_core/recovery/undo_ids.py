@@ -5,8 +5,6 @@ statement as an undo or a recovery. The statements that an undo reverts are stor
 `Change.undoes_period`.
 """
 
-from __future__ import annotations
-
 import hashlib
 
 # From this cluster level on, an undo can change the schema, and identify its statements by a period instead of a list.

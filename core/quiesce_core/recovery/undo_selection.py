@@ -5,8 +5,6 @@ thousands of statements, so only their ids are kept in memory. The job and the l
 user, and the positions of their first and last change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ A row of a change contains a full record, a deletion, or a *link change*, which 
 vertex differ from the previous version. See docs/decisions/0199.
 """
 
-from __future__ import annotations
-
 from quiesce.errors import ChangesDoNotFit
 from quiesce.records import RID, RawRecord, RecordKind
 from quiesce.records.changes import LINK_CHANGE_KIND, apply_link_change, get_link_change

@@ -7,8 +7,6 @@ edge has no record, so the bags of its ends list each other directly.
 A recovery merges bags link by link. It compares and replaces every other field as a whole.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

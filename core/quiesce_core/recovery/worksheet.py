@@ -7,8 +7,6 @@ SQLite keeps a small database in memory. A large one spills to an unnamed file i
 after a crash. Records, tasks and traces are stored as MessagePack, which msgspec converts by their type annotations.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import shutil

@@ -14,8 +14,6 @@ therefore marked as *busy*. The nodes then merge the planned difference into it 
 docs/decisions/0199.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy

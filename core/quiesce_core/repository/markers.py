@@ -8,8 +8,6 @@ A marker is written once by its owner and never modified. `by` identifies the ow
 milliseconds. docs/formats/repository.md describes the formats and the protocol.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Collection, Iterator

@@ -5,8 +5,6 @@ a delete intent marker and then reads the pins, while pinning writes the pin and
 the two race, at least one sees the other and fails.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The rules about user accounts that the nodes and the command line share."""
 
-from __future__ import annotations
-
 from quiesce.v1.access_pb2 import ROLE_ADMIN
 from quiesce.v1.users_pb2 import User
 

@@ -3,8 +3,6 @@
 The body format is described in docs/formats/record.md.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Callable, Container, Sequence

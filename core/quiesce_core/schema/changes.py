@@ -4,8 +4,6 @@ The nodes use this for AlterSchema and ReplaceDefinition. Imports, recoveries an
 nodes would reject a schema, before they write anything.
 """
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Iterable, Mapping

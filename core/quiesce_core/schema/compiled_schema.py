@@ -4,8 +4,6 @@ A compiled schema is immutable, so a schema change creates a new one (see quiesc
 case-insensitive.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping, Set
 from dataclasses import dataclass, field

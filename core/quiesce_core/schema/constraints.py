@@ -1,7 +1,5 @@
 """Checks documents against the schema: mandatory properties, types, bounds and patterns."""
 
-from __future__ import annotations
-
 import datetime as dt
 import re
 from collections.abc import Callable, Mapping, Sequence

@@ -8,8 +8,6 @@ Compilation cost is measured in "steps", which depend only on the pattern, and a
 limit. A timeout would not work, because replicas could reach different decisions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from quiesce.caching import cache_once

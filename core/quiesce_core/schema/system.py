@@ -1,7 +1,5 @@
 """The `system` database, in which the coordinators store their state. It has one class for each kind of document."""
 
-from __future__ import annotations
-
 from quiesce.v1.databases_pb2 import (
     ClassDefinition,
     CreateProperty,

@@ -7,8 +7,6 @@ A price depends only on the request, the schema and the stored records, never on
 replicas therefore reject the same writes. For the same reason, changing a price requires a new cluster level.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence

@@ -9,8 +9,6 @@ A user can lose access while a call is open, so `UserCall` remembers what the ca
 A server without certificates has no authorizer, because anyone who can read its traffic could steal the tokens anyway.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import functools

@@ -11,8 +11,6 @@ if the call also carries a *proof*, which shows that the proxy is one of the clu
 right. It is sent only from one daemon to another, over TLS, so clients never see it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

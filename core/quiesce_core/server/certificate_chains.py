@@ -5,8 +5,6 @@ public web, and so rejects authorities that TLS accepts (decision 0061). The cli
 supports less than OpenSSL, and has no interface for checking a chain. Its limits are therefore written out here.
 """
 
-from __future__ import annotations
-
 import hashlib
 import time
 from collections.abc import Sequence

@@ -8,8 +8,6 @@ so addresses can change. Other tools, such as grpcurl, verify the host that they
 the daemon's hosts and the loopback addresses.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

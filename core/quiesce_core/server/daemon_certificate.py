@@ -8,8 +8,6 @@ Changed files are reloaded without a restart. If the files do not match, for exa
 so far, the previous versions stay in use. They also stay in use if they pass the chain check and the new files do not.
 """
 
-from __future__ import annotations
-
 import os
 import ssl
 import time

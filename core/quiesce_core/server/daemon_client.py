@@ -1,7 +1,5 @@
 """The client that daemons use to call the nodes. It extends the public client with the internal RPCs."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Certificate expiry times. Kept separate from the certificate parsing code, which takes 100 ms to import."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from quiesce.text import DAY_MS

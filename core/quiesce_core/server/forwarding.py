@@ -11,8 +11,6 @@ only then is the call forwarded. There is therefore no list of forwarded methods
 Each kind of daemon has its own `api/forwarding.py`, because each has its own way to learn who leads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable

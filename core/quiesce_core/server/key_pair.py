@@ -4,8 +4,6 @@ This is a separate module because both `daemon_certificate.py` and `signed_token
 second, but only on demand, because the token libraries take 100 ms to load.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from pathlib import Path
 

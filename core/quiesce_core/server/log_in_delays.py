@@ -3,8 +3,6 @@
 The leader applies these delays before it hashes a password, and `quiesce web` before it consults its login cache.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import NamedTuple

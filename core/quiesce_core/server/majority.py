@@ -4,8 +4,6 @@ A linearizable read proves that a replica has applied the log, but not that its 
 diverged without having detected it yet. See docs/decisions/0191.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """Counts a server's requests by method, status and duration, and its clients' reads and writes in each second."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -8,8 +8,6 @@ large, the network is slow, or the client will never send it. Its connection is 
 requests and suspect connections use separate pools, which keeps the main pool available for everyone else.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from typing import Any

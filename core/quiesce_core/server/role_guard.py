@@ -4,8 +4,6 @@ Such a call would either fail to reach the primary (revoking a token, for exampl
 proto files mark these methods with a `StandbyRule`. Changes to databases are rejected by the state machine instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from google.protobuf.descriptor_pb2 import MethodOptions

@@ -12,8 +12,6 @@ The rules use no clock and no I/O. Pools are not thread-safe, so threads that sh
 Processor time cannot be held in a slot, so unauthenticated callers share it by taking turns in a `TurnQueue`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import time

@@ -7,8 +7,6 @@ The certificates of intermediate authorities are in a header field of their own,
 with more than one certificate in `x5c`.
 """
 
-from __future__ import annotations
-
 import base64
 import time
 from collections.abc import Sequence

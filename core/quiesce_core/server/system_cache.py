@@ -8,8 +8,6 @@ therefore needs no invalidation messages, and it notices other coordinators, rol
 does so inside `share_validation`. A fence must begin a block of its own, just before the action that it guards.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -3,8 +3,6 @@
 Both ports pick up a renewed certificate without a restart. A process without a certificate uses no TLS.
 """
 
-from __future__ import annotations
-
 import ssl
 import time
 

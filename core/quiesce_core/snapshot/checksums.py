@@ -4,8 +4,6 @@ A replica updates its checksums with each write, while a snapshot computes them 
 independent, so comparing them verifies the snapshot. A *tally* is a checksum together with a record count.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple

@@ -8,8 +8,6 @@ version and a short hash of each record in a segment, so that a delta can be com
 See docs/formats/snapshot.md, "Pack".
 """
 
-from __future__ import annotations
-
 import json
 import math
 import struct

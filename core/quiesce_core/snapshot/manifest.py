@@ -4,8 +4,6 @@ A backup writes the manifest last, so a snapshot exists only once its manifest d
 ids, which are safe in file names, sort by time, and are short enough to type.
 """
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime
 from typing import Annotated, Any

@@ -1,7 +1,5 @@
 """Describes the replicated state that a snapshot does not include. See docs/formats/snapshot.md, "Replicated state"."""
 
-from __future__ import annotations
-
 from quiesce_core.snapshot.manifest import SnapshotState
 
 # State that no snapshot includes. docs/formats/snapshot.md uses the same keys.

@@ -8,8 +8,6 @@ The *content id* is a digest of all pages, independent of how they are arranged 
 in RFC 9162, section 2.1.1, with BLAKE3-256 instead of SHA-256.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import struct

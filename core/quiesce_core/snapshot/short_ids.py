@@ -4,8 +4,6 @@ Our ids look like `20261123T104502Z-3fa9c1`. They start with the time, so a uniq
 the last hyphen therefore serves as the short id. A prefix of either is accepted too, if it matches only one id.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from itertools import islice

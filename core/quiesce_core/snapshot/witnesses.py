@@ -4,8 +4,6 @@ The verification of a snapshot, the confirmation of the archive and self-repair 
 docs/decisions/0204.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from quiesce.internal.v1.provenance_pb2 import Provenance

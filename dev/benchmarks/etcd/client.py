@@ -1,7 +1,5 @@
 """etcd over gRPC from Python."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from types import TracebackType

@@ -1,7 +1,5 @@
 """etcd members on loopback, with their own fsync on the same disk as Quiesce's."""
 
-from __future__ import annotations
-
 import secrets
 import subprocess
 import time

@@ -3,8 +3,6 @@
 The first backup is real. All snapshots share its page table and its packs, and differ only in their log positions.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator
 from dataclasses import dataclass

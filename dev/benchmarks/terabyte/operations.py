@@ -3,8 +3,6 @@
 Each process of the product is a new process here too. So it starts without caches, and its peak memory is its own.
 """
 
-from __future__ import annotations
-
 import contextlib
 import multiprocessing
 import os

@@ -3,8 +3,6 @@
 The objects are in one SQLite file. So they count for the memory of no process, and a million of them need no inodes.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import sqlite3

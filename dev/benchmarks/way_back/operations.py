@@ -3,8 +3,6 @@
 The two sides of a ratio take turns in each round. Each case checks the result of what it has timed.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import statistics

@@ -3,8 +3,6 @@
 The store is bulk-loaded as in a restore, which is about ten times as fast as writing through the log.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import time

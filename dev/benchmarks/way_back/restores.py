@@ -4,8 +4,6 @@ Both versions restore the same repositories, and take turns. A restore is timed 
 lookup through the index has returned the right record.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

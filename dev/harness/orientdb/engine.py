@@ -1,7 +1,5 @@
 """The real OrientDB, as a process that does one thing after the other for a test."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import queue

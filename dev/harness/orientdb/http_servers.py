@@ -1,7 +1,5 @@
 """The two servers of OrientDB's HTTP interface, for tests and benchmarks: OrientDB's own, and `quiesce web`."""
 
-from __future__ import annotations
-
 import base64
 import http.client
 import os

@@ -1,7 +1,5 @@
 """The official jars of OrientDB, and the driver around them: fetched from Maven Central once, into the build folder."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

@@ -1,8 +1,6 @@
 """The `Audit` gRPC service. The audit log is replicated state, so all daemons send their entries to the leader."""
 # ruff: noqa: N802
 
-from __future__ import annotations
-
 from quiesce.internal.v1 import audit_log_pb2, audit_log_pb2_grpc
 from quiesce.limits import AUDIT_DAYS, AUDIT_ENTRIES, AUDIT_USER_ENTRIES
 from quiesce.text import DAY_MS

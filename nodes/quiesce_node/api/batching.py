@@ -8,8 +8,6 @@ would be cheaper, but gRPC buffers a complete message for each open stream befor
 the reads of such a call itself, and forwards each group of writes to the leader in a `Combine` call of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence

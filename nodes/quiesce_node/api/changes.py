@@ -8,8 +8,6 @@ holds no view between two reads, so it survives both a drain and a state transfe
 """
 # ruff: noqa: N802
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -8,8 +8,6 @@ Each call has already been admitted and authorized by itself. A batch contains t
 charged, paced and recorded in the change log under the right user.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field

@@ -1,8 +1,6 @@
 """The `Databases` gRPC service, and the internal `DatabaseRecovery` service for recoveries and undos."""
 # ruff: noqa: N802
 
-from __future__ import annotations
-
 import contextlib
 import copy
 from collections.abc import Iterable

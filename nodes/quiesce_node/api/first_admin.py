@@ -4,8 +4,6 @@ The nodes' configuration contains only the token's hash, and stays on the hosts 
 replicated state therefore records that the user was created, and no node ever creates it again (docs/decisions/0061).
 """
 
-from __future__ import annotations
-
 import structlog
 
 from quiesce.errors import QuiesceError

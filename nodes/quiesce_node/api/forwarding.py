@@ -9,8 +9,6 @@ The only stream that needs the leader is `Combine`. Its writes are forwarded by 
 A call about a particular node names that node in its metadata, and is relayed to it by the same rules.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import re

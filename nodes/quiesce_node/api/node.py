@@ -5,8 +5,6 @@ log position, `TakeSnapshot` uploads the data, and `ComputeContentId` lets it co
 """
 # ruff: noqa: N802
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable

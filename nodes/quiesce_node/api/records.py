@@ -11,8 +11,6 @@ faster than its client reads.
 
 # ruff: noqa: N802
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator
 from concurrent.futures import Future

@@ -6,8 +6,6 @@ check tokens in memory.
 """
 # ruff: noqa: N802
 
-from __future__ import annotations
-
 import base64
 import os
 import re

@@ -4,8 +4,6 @@ Validation does not depend on the replicated state. Work that depends on the sch
 by a budget, which the state machine enforces: see core/quiesce_core/schema/write_budget.py.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from typing import Any

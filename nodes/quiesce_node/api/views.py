@@ -5,8 +5,6 @@ A read normally gets a new view. A client can also keep a shared view open, so t
 that crashes cannot leak it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import heapq

@@ -4,8 +4,6 @@ This code runs on the leader's event loop. It passes the encoded write to `Propo
 the state machine produces when it applies the committed log entry.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from quiesce.v1.access_pb2 import RIGHT_RESTORE

@@ -7,8 +7,6 @@ Only the ballast file, checkpoints and temporary files are ever deleted: never t
 the store uses.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -7,8 +7,6 @@ disk rejects writes, so the node must start this compaction itself.
 The methods marked "Blocking" run on worker threads. The other public methods run on the event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -7,8 +7,6 @@ used by dropped data.
 The monitor runs on the event loop, and measures the disk on a worker thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterator

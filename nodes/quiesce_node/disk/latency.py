@@ -7,8 +7,6 @@ leader. A slow node only yields to a much faster one, so nothing changes if all 
 The monitor runs on the event loop and does no disk I/O, so it keeps working while the Raft thread is stuck in a write.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

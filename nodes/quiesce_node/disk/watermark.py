@@ -21,8 +21,6 @@ Otherwise the leader would keep accepting writes, no follower would use its rese
 reaching a drop that frees space.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ An interrupted build restarts from a new checkpoint. This is safe because steps 
 are already in the index, and entries that writes have removed since the checkpoint.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import defaultdict

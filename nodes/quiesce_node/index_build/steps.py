@@ -3,8 +3,6 @@
 It reports them to `IndexBuilder` as steps, which are `BuildIndex` commands that the leader proposes to the Raft log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from functools import partial
 from pathlib import Path

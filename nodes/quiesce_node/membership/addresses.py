@@ -5,8 +5,6 @@ which an operator does after moving a machine while the cluster was down. The no
 addresses, and `AddressReconciler` proposes these addresses until the cluster has replicated them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace

@@ -8,8 +8,6 @@ During this handshake, the members identify the cluster by name, and agree on it
 """
 
 # ruff: noqa: N802
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

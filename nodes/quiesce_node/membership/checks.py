@@ -1,7 +1,5 @@
 """The safety checks that the leader runs before it drains, promotes or removes a node. They do no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 
 from quiesce.errors import (

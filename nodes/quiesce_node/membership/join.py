@@ -4,8 +4,6 @@ The node polls the members until it has been added as a learner. It then starts 
 data from the leader. After that, it can ask to be promoted to a voter (`become_voter`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ The leader validates each change before proposing it, because a change that leav
 undone. `membership.apply_change` only computes the resulting membership, so it also serves as a dry run.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager

@@ -8,8 +8,6 @@ See docs/decisions/0192.
 The process restarts itself before and after waiting, so that the failed node leaves no threads, ports or open files.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

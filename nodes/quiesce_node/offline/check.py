@@ -7,8 +7,6 @@ Optionally, the check also computes the store's "extent": the content id, record
 of the store would have.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path

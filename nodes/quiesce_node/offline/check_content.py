@@ -7,8 +7,6 @@ The scrub of a running node applies the same rules incrementally, through `check
 and `look_up_records`. These yield keys from which the scrub can resume, even on a later state of the store.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import Counter
 from collections.abc import Callable, Iterator

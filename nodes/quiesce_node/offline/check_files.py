@@ -4,8 +4,6 @@ RocksDB writes to its directory even in read-only mode, so it is given a "mirror
 links to the real files. Similarly, the Raft log is read through `ReadOnlyDisk`, which discards all writes.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import tempfile

@@ -3,8 +3,6 @@
 `quiesce up` and `quiesce restore` create such a directory, and `quiesce up` runs the cluster in it.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 from collections.abc import Iterator

@@ -10,8 +10,6 @@ attempt can use the files of any earlier attempt, even one that restored a diffe
 Format: docs/formats/node-directory.md, "An unfinished restore".
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

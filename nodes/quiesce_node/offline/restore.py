@@ -16,8 +16,6 @@ user table and the archived changes.
 An interrupted restore starts again from the beginning, but reuses its downloads: see `download_cache.py`.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

@@ -5,8 +5,6 @@ share one limit on parallel requests, one measurement of the link, one download 
 they need neither keys nor credentials. See docs/decisions/0240-each-restore-worker-owns-a-range.md.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager

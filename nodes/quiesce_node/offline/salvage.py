@@ -5,8 +5,6 @@ leader, and `salvage_node` builds the new cluster's first node in another direct
 modified. See docs/runbooks/majority-lost.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

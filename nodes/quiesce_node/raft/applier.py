@@ -5,8 +5,6 @@ produces an outcome (its result or failure), which the applier reports through a
 `StateMachine` is the interface that the replicated state implements.
 """
 
-from __future__ import annotations
-
 import queue
 import threading
 from collections.abc import Callable, Container, Sequence

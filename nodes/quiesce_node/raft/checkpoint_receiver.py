@@ -6,8 +6,6 @@ its own restarts. `CheckpointReceiver` runs on the event loop, and does its file
 dedicated checkpoint thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable

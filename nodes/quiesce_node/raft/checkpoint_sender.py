@@ -5,8 +5,6 @@ the receiver reports which parts it already has, so the transfer resumes where i
 the event loop, and each transfer does its file I/O on a thread of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import secrets

@@ -6,8 +6,6 @@ The disk may also damage a complete file while the node is down, so the files fr
 The accepted offer is stored as `<directory>.offer`.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import zlib

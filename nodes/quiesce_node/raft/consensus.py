@@ -13,8 +13,6 @@ A proposal passes through these threads:
 In this file, `_post` passes work to the Raft thread, and `_call_on_loop` passes work back to the event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import itertools

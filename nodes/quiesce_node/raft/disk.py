@@ -8,8 +8,6 @@ happened. In the meantime, it could help elect a leader that is missing committe
 committed entries the cluster has lost writes the same marker, so that nothing overwrites the last copy of them.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

@@ -8,8 +8,6 @@ Once startup.py has recovered the log, only the Raft thread writes to it.
 Each append is one record and one fdatasync, so the entries and the hard state become durable atomically.
 """
 
-from __future__ import annotations
-
 import bisect
 import copy
 import itertools

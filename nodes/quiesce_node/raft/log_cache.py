@@ -5,8 +5,6 @@ follower or the applier needs them. It also deletes compacted segments, and hand
 run on a worker thread, so they never delay a heartbeat.
 """
 
-from __future__ import annotations
-
 import errno
 import zlib
 from collections.abc import Callable, Iterator

@@ -8,8 +8,6 @@ The core notices the last two cases, and drops the message. Stopping is permanen
 damaged or sent by a deposed leader, so the node asks the leader first. See section 5 of decision 0204.
 """
 
-from __future__ import annotations
-
 import bisect
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ The membership in the store is authoritative. On the Raft thread, `CoreMembershi
 the Raft core (raft-rs). On the event loop, `RemovalWatcher` decides when a removed node may shut down.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Collection

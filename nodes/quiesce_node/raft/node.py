@@ -9,8 +9,6 @@ itself, passes committed entries to the applier thread, and delegates everything
 drives it. A vote or an acknowledgement is sent only after the state that it reports is on disk.
 """
 
-from __future__ import annotations
-
 import bisect
 import queue
 import threading

@@ -1,7 +1,5 @@
 """A node's Raft settings, including the clocks, disk and callbacks that tests and simulations replace."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Awaitable, Callable

@@ -4,8 +4,6 @@ The append connection carries log entries. The heartbeat connection carries all 
 about itself, so that none of them waits behind a large entry. See section 1 of decision 0204.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque

@@ -5,8 +5,6 @@ handles incoming calls, and queues their Raft messages for the Raft thread. Each
 also carries the sender's clock and disk state. transport.py implements the wire protocol.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping

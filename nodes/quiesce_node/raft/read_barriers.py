@@ -8,8 +8,6 @@ The reader also waits until an entry of the leader's term is applied. After a cl
 applied the read index in a history that the leader does not share (section 5 of decision 0204).
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 from collections.abc import Callable

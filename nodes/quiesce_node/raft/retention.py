@@ -5,8 +5,6 @@ can still resume from it, up to one limit on its size. Retention never affects s
 that its store has durably applied, or that the store which replaces it will contain. See docs/decisions/0204.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from quiesce_node.raft.options import ConsensusOptions

@@ -4,8 +4,6 @@
 that are still intact in a damaged segment.
 """
 
-from __future__ import annotations
-
 import zlib
 from typing import NamedTuple
 

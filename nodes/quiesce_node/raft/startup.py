@@ -8,8 +8,6 @@ and are followed by intact records. Any other damage stops the node.
 See docs/decisions/0190-a-node-repairs-its-store.md.
 """
 
-from __future__ import annotations
-
 import errno
 import gc
 import itertools

@@ -1,7 +1,5 @@
 """Times log writes, the applier and read barriers, so that the event loop can detect a slow or hung node."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

@@ -5,8 +5,6 @@ already knows which transfers are running, whoever sends them. `TransferPlanner`
 I/O. See docs/formats/state-transfer.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 

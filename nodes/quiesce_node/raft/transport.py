@@ -4,8 +4,6 @@ Each connection carries one call: a hello message that identifies the caller, a 
 `open_peer_call` is the client side, and `PeerServer` is the server side. With TLS, both sides authenticate.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

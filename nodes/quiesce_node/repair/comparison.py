@@ -8,8 +8,6 @@ Agreement alone overrules nobody, because a state transfer can copy a wrong stor
 majority of independent witnesses, or by an operator. Any other difference is a tie. This module does no I/O.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 The history limits how often a node repairs itself. The marker keeps a damaged store from being opened after a restart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import msgspec

@@ -4,8 +4,6 @@ Each node sends its report to all the others, but only decides about its own sto
 the comparisons (see comparison.py). The monitor runs on the event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import time

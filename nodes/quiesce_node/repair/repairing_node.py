@@ -4,8 +4,6 @@ The node rejects all client calls and applies no entries. It still stores entrie
 toward the quorum.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Container, Sequence
 from dataclasses import replace

@@ -4,8 +4,6 @@ Each function modifies `provenance`, the current provenance of node `node_id`. I
 replaced after `replicas` was collected. This module does no I/O. See docs/decisions/0204, section 4.
 """
 
-from __future__ import annotations
-
 from collections.abc import Set
 
 from quiesce.internal.v1.peer_pb2 import ReplicaReport

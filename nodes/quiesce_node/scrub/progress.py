@@ -4,8 +4,6 @@ Every key must be checked at least once per scrub period. A pass therefore start
 started, which leaves it half a period to finish. The progress file is described in docs/formats/node-directory.md.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 from pathlib import Path
 

@@ -6,8 +6,6 @@ on space, because its checkpoint keeps obsolete table files alive.
 Besides the periodic passes, self-repair can request a verification: an immediate full pass with no rate limit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import os

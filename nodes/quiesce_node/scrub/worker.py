@@ -4,8 +4,6 @@ Each step reads a newer checkpoint than the previous step, so it can only compar
 stop after any key, except in the middle of the metadata or a record cluster, whose sums must come from a single state.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path

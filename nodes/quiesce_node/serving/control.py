@@ -6,8 +6,6 @@ away from a drained node, and advances log time so that leases expire. A diverge
 node that is not ready (readiness.py) fails its health checks, and the leader then ends a backup's drain of any other.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

@@ -13,8 +13,6 @@ Neither cancels or rejects reads, so a softly drained node is DRAINED immediatel
 cancels running reads after a grace period. See docs/decisions/0091-a-backup-drains-softly.md.
 """
 
-from __future__ import annotations
-
 import enum
 from collections import deque
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A handicap is a reason why a node should not lead, such as a full disk or a drai
 a node with a smaller handicap. All nodes rank handicaps the same way, so leadership cannot flap between two nodes.
 """
 
-from __future__ import annotations
-
 import enum
 
 import structlog

@@ -6,8 +6,6 @@ waiting. Delayed proposals queue on a per-user lock, called the user's *turn*. C
 never paced.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Mapping

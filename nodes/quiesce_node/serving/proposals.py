@@ -9,8 +9,6 @@ longer. `LogClock` therefore continues from the latest time it has seen, at the 
 See docs/decisions/0013-log-time.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Mapping, Sequence

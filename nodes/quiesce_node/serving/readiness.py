@@ -8,8 +8,6 @@ The leader also times how long each member takes to store its entries, because a
 `ServingControl` calls `ReadinessMonitor.check` from its loop. See docs/decisions/0205.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 The audit log consists of several hash chains, in which each entry contains the hash of its predecessor.
 """
 
-from __future__ import annotations
-
 from quiesce.audit import hash_entry
 from quiesce.internal.v1.audit_log_pb2 import AppendAuditEntriesRequest
 from quiesce.internal.v1.peer_pb2 import AuditState

@@ -6,8 +6,6 @@ values, so `quiesce history` would otherwise have to read every change since the
 All replicas must store identical bytes, so changing any result or string in this module requires a new cluster level.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterable, Iterator, Mapping
 from decimal import Decimal

@@ -7,8 +7,6 @@ the command's effects rather than the request, so new operations and database co
 Both hooks raise ChangeTooLarge if a change would not fit in a change file, because it would block archiving forever.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ The applier must take such a checkpoint at an exact log position, but clients wa
 grows with the store runs in the background: linking the tables when the lease is granted, and removing them afterwards.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Callable

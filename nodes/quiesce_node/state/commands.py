@@ -7,8 +7,6 @@ would make the node silently diverge, so it stops before that entry and resumes 
 reason, requests with unknown fields are rejected before they reach the log. See docs/decisions/0068.
 """
 
-from __future__ import annotations
-
 import gc
 import struct
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@ Most of these commands read the store directly or delete key ranges. They rely o
 changes before they run, and to flush again immediately after a range deletion.
 """
 
-from __future__ import annotations
-
 from quiesce.errors import (
     DatabaseExists,
     DatabaseImporting,

@@ -3,8 +3,6 @@
 A diverged replica serves no reads, but still votes in Raft. See docs/decisions/0084.
 """
 
-from __future__ import annotations
-
 import hashlib
 
 from quiesce.errors import ClusterDegraded

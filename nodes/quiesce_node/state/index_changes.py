@@ -4,8 +4,6 @@ Only the net difference is applied, so the operations in a write can, for exampl
 that a unique key points to is called the key's holder.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from quiesce.indexing import IndexPlan

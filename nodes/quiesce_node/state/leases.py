@@ -8,8 +8,6 @@ A lease's epoch, the log index at which it was granted, serves as a fencing toke
 that all replicas agree on it. These functions have no side effects.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from datetime import UTC

@@ -4,8 +4,6 @@ The functions return a new `Membership` and never modify their arguments. Node i
 also lists the removed nodes. A membership of None means that the initial members have not been replicated yet.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Buffers the changes of successful commands until they are flushed to the store. See `working.py` for the layers."""
 
-from __future__ import annotations
-
 from quiesce_core._native import checksum_changes
 from quiesce_core.snapshot.checksums import EMPTY_CHECKSUM, add_to_checksum
 from quiesce_node.store import keys

@@ -4,8 +4,6 @@ Until it is published, the database is hidden from clients and is loaded in the 
 core/quiesce_core/recovery/database.py.
 """
 
-from __future__ import annotations
-
 import functools
 
 from quiesce.errors import (

@@ -3,8 +3,6 @@
 Changes are buffered, and are flushed together with the applied index, so that a restart resumes at the right command.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -5,8 +5,6 @@ request handlers, so no write can take effect after a demotion, even if it was p
 become a standby through a restore. See docs/decisions/0180.
 """
 
-from __future__ import annotations
-
 from quiesce.errors import InvalidRequest, RoleChangeRefused
 from quiesce.internal.v1.peer_pb2 import Command
 from quiesce.records.changes import ChangePosition

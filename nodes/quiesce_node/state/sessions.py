@@ -7,8 +7,6 @@ The outcomes live in the store, and only their sequence numbers and sizes are he
 rebuilt from the store, so a restart does not affect any result.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

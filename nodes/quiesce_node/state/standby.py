@@ -7,8 +7,6 @@ A change describes the effects of a command that already succeeded, so constrain
 Index entries are not archived, so they are computed here. See docs/decisions/0180-a-standby-follows-the-archive.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import groupby
 from typing import NamedTuple

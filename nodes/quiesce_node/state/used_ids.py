@@ -6,8 +6,6 @@ databases when it was dropped or renamed. If the counters are unknown, the ids j
 See docs/decisions/0115-recovered-ids-and-versions.md.
 """
 
-from __future__ import annotations
-
 from quiesce.internal.v1.database_recovery_pb2 import UsedIds
 from quiesce.internal.v1.peer_pb2 import FormerDatabases
 from quiesce.limits import FORMER_DATABASES, FORMER_DATABASES_BYTES

@@ -6,8 +6,6 @@ machine keeps a running total of each user's work, and the leader stamps each wr
 total has reached that limit by the time the write is applied, the write is rejected without doing any work.
 """
 
-from __future__ import annotations
-
 from quiesce.errors import UserThrottled
 from quiesce.internal.v1.peer_pb2 import Command
 from quiesce.limits import UNAPPLIED_WORK

@@ -9,8 +9,6 @@ A failed command must have no effect, so changes pass through two layers before 
 Reads check the write set, then the pending changes, and then the store.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import filterfalse
 from types import MappingProxyType

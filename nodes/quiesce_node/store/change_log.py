@@ -5,8 +5,6 @@ appended at one end, and old changes are trimmed from the other. See
 docs/decisions/0118-the-change-log-stores-effects.md.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Container
 from pathlib import Path

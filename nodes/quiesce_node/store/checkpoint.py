@@ -4,8 +4,6 @@ Nothing is synced, so a checkpoint survives a process crash, but a power failure
 tables that its MANIFEST does not list, because they are obsolete or still being written. RocksDB ignores them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -4,8 +4,6 @@ Records are read by page, which is an aligned range of positions in a record clu
 bounded size, and its stamp is the log index of its last change. See docs/formats/snapshot.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import groupby

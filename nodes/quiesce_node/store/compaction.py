@@ -4,8 +4,6 @@ A compaction writes its output before it deletes its input, and rocksdict cannot
 reserve is not enough, because a single compaction can exceed it, so the node computes the worst case from the tables.
 """
 
-from __future__ import annotations
-
 import bisect
 import itertools
 from collections.abc import Iterable, Mapping, Sequence

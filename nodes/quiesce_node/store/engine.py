@@ -4,8 +4,6 @@ This is the only module that opens RocksDB. A "table" is one of RocksDB's immuta
 write-ahead log. docs/decisions/0201 lists the problems in the rocksdict binding that this module works around.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import resource

@@ -8,8 +8,6 @@ Changes to an existing index are written in the same batch as the schema change.
 corrupt a DICTIONARY index, because a key that had already moved to another record could not be given back.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Collection, Iterable, Iterator
 from decimal import Decimal, InvalidOperation

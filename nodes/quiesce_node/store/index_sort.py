@@ -8,8 +8,6 @@ so both halves can be spread over processes. The inner loops and the format of a
 core/native/src/index_sort.rs.
 """
 
-from __future__ import annotations
-
 import functools
 import struct
 import zlib

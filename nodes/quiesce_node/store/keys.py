@@ -3,8 +3,6 @@
 All integers are big-endian, so that RocksDB's bytewise ordering matches numeric ordering.
 """
 
-from __future__ import annotations
-
 import struct
 from functools import partial
 

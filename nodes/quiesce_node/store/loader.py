@@ -5,8 +5,6 @@ directly, bypassing its WAL and memtables. Several processes can write these fil
 `finish` writes the format marker, so an unfinished store cannot be mistaken for a complete one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import pairwise

@@ -4,8 +4,6 @@ The file is inside the store's RocksDB directory. A state transfer therefore sen
 it atomically with the data that it describes. It is not part of the replicated state.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -7,8 +7,6 @@ module distinguishes the two cases. The MANIFEST is checked every time before Ro
 The format is described at https://github.com/facebook/rocksdb/wiki/Write-Ahead-Log-File-Format.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from contextlib import suppress

@@ -9,8 +9,6 @@ crash leaves either the old or the new state. Open views continue to read the ol
 All file system operations go through `StoreFileSystem`, which the simulation replaces to inject power failures.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

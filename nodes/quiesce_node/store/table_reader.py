@@ -11,8 +11,6 @@ that nothing has to trust (docs/decisions/0201):
 The file formats are decoded in `core/native/src/tables`.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left
 from collections.abc import Iterator

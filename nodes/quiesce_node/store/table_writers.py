@@ -4,8 +4,6 @@ A `RecordWriter` writes a range of records, and sorts their index entries into r
 `write_index_range` merges one range of index keys from the runs of all writers.
 """
 
-from __future__ import annotations
-
 import uuid
 from collections import defaultdict
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ A state transfer verifies each file at both ends, so that damage on one disk doe
 verified by native code, which does not hold the interpreter lock.
 """
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 Scans and reads by id encode records directly in the protobuf wire format, without creating a Python object per record.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence

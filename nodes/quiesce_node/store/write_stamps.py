@@ -9,8 +9,6 @@ stamp. If a write is lost, the stamp before it is never deleted. Storing the num
 a gap, because the next write would overwrite it. The format is described in docs/formats/record.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from quiesce_node.store.keys import get_prefix_end

@@ -5,8 +5,6 @@ never refers to another delta, so deltas grow with each backup until the segment
 docs/decisions/0137-deltas.md.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Generator, Mapping, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Reports a snapshot worker's progress, and sends heartbeats while the worker is waiting for the repository."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 

@@ -3,8 +3,6 @@
 The daemon sends these limits as "orders" whenever they change.
 """
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import threading

@@ -9,8 +9,6 @@ A checkpoint's table files are hard links to the store's files, so the node and 
 cache. The worker evicts only the pages that it added, so that the data that clients need stays cached.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import mmap

@@ -3,8 +3,6 @@
 This module runs in the daemon. Its counterpart in the worker is `orders.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

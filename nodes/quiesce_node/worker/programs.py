@@ -4,8 +4,6 @@
 coordinator can compare replicas. `runner.py` starts both, and relays their reports to the coordinator.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Checks, at the coordinator's request, that this node's workers will be able to write to a repository."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import structlog

@@ -8,8 +8,6 @@ There are two sources of reusable data:
   the next attempt keep what was already uploaded.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping

@@ -8,8 +8,6 @@ wherever the lease is. It usually needs only `CheckpointDigests`, and no worker.
 a time.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
 from concurrent.futures import Executor, Future

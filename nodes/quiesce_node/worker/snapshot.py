@@ -5,8 +5,6 @@ threads. `SegmentPipeline` receives them in order, deduplicates them, and adds t
 `PackUploader` uploads in threads. `TableBuilder` records the location of every segment in the page table.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Only RocksDB knows which tables a checkpoint uses. Opening the checkpoint holds 
 process does it.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Collects a snapshot's compressed segments into packs, and uploads several packs in parallel."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from itertools import count

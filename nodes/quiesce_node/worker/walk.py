@@ -8,8 +8,6 @@ mismatch persists, the walk fails, so a record that was corrupted on disk never 
 `compute_content_id` and `compute_store_content_id` use the same walk to compute a content id without uploading.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Carries every export that is here through Quiesce and OrientDB, and writes docs/interop.md."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

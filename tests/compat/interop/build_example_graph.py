@@ -3,8 +3,6 @@
 The engine imports the vertices of the tests' export. Then it creates each edge by SQL, so both vertices list it.
 """
 
-from __future__ import annotations
-
 import gzip
 import re
 import tempfile

@@ -3,8 +3,6 @@
 As in sql_differences.py, a rule looks at one clause and at the values that it meets in some record of T.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Generates statements that change records. Their expressions and conditions come from `SqlGenerator`."""
 
-from __future__ import annotations
-
 from tests.compat.interop.sql_generator import FIELDS, SCHEMA, SqlGenerator
 
 _DEFAULTS = (

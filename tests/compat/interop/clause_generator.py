@@ -1,7 +1,5 @@
 """Generates queries with LET, UNWIND, and the functions on collections and formats."""
 
-from __future__ import annotations
-
 from tests.compat.interop.sql_generator import SqlGenerator
 
 # The slots are those of sql_generator.py. `LIST` is a collection, and `ITEM` has the kind of its items.

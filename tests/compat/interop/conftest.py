@@ -1,7 +1,5 @@
 """A running OrientDB for the tests beside this, which are skipped where it cannot run."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

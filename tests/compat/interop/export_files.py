@@ -1,7 +1,5 @@
 """The exports that go both ways between Quiesce and OrientDB."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """HTTP requests for OrientDB's server and for `quiesce web`, and the page docs/http.md about their answers."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from typing import Any

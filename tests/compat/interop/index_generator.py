@@ -1,7 +1,5 @@
 """Generates the queries that indexes can answer, and those that only look so."""
 
-from __future__ import annotations
-
 from tests.compat.interop.sql_generator import FIELDS, SqlGenerator
 
 # The fields of the composite indexes in `INDEXES`, and a field alone.

@@ -3,8 +3,6 @@
 A difference that no rule explains is a fault. Left is what Quiesce wrote, right what OrientDB exported of it.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import struct

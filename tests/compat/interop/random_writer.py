@@ -1,7 +1,5 @@
 """Random writes into a database of a cluster: every type of value, links, updates, deletions."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from datetime import UTC, date, datetime, timedelta

@@ -1,7 +1,5 @@
 """The page docs/interop.md, from what a run found."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

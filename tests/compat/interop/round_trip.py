@@ -1,7 +1,5 @@
 """One export on its way through Quiesce and OrientDB, both ways, compared at each step."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable

@@ -4,8 +4,6 @@ A rule looks at one operator and at the values that its operands have in some re
 if the difference can occur in it with this data.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Iterable, Iterator

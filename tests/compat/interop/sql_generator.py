@@ -3,8 +3,6 @@
 Most operands have the type that their operator expects. Some have any type, so that all pairs of types meet.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from random import Random
 

@@ -1,7 +1,5 @@
 """The same generated records in the real engine and in Quiesce, with the same record ids."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

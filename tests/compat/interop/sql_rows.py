@@ -1,7 +1,5 @@
 """What a statement gives, by this console and by the real engine, in one form that can be compared."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Console statements return the same results as in the real OrientDB engine."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

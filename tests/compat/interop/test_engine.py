@@ -1,7 +1,5 @@
 """The harness in dev/harness/orientdb/engine.py reports OrientDB's results accurately and cannot hang."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The Go and Java examples build from the proto files alone and work with the default gRPC settings."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

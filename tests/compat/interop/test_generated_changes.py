@@ -4,8 +4,6 @@ The engine's records are copied to an in-memory database before each change, so 
 `CHANGES=2000 SEED=7 make test-interop` runs more of them.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Iterator

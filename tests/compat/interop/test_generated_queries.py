@@ -7,8 +7,6 @@ indexes, and so does a sample of the others. A query on a node takes five times 
 run concurrently in an asynchronous client, where lookups use cached plans and share calls.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import Counter

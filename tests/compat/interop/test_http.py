@@ -1,7 +1,5 @@
 """The same HTTP requests to OrientDB's server and to `quiesce web` get the same answers."""
 
-from __future__ import annotations
-
 import base64
 import http.client
 import json

@@ -1,7 +1,5 @@
 """Each rule in tests/compat/interop/known_differences.py matches its own difference, but not similar ones."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

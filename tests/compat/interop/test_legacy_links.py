@@ -1,7 +1,5 @@
 """Untyped links written by OrientDB 1.7 and earlier resolve as in the real engine, even after renumbering."""
 
-from __future__ import annotations
-
 import gzip
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """DuckDB, and with `make test-spark` also Spark, give the same counts and sums for a Parquet export as our SQL."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable, Iterator

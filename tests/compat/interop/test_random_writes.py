@@ -1,7 +1,5 @@
 """P10: random data written to Quiesce imports intact into the real OrientDB."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

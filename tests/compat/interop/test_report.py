@@ -1,7 +1,5 @@
 """The page rendered by tests/compat/interop/report.py shows the round-trip results."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from quiesce_core.records.differences import Difference

@@ -1,7 +1,5 @@
 """P10: the real OrientDB imports Quiesce's exports intact, and Quiesce imports OrientDB's exports intact."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Quiesce exports schema strings in a form that OrientDB can import, even where it misreads its own export."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from dev.harness.orientdb.engine import OrientDbEngine

@@ -1,7 +1,5 @@
 """Runs commands in a box of lab/box.sh, and reads them from the guides."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The lab of `make kubernetes`: see docs/contributing.md#the-lab."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

@@ -3,8 +3,6 @@
 Each test begins and ends with three healthy nodes, so each one can run alone.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -1,7 +1,5 @@
 """deploy/compose.yaml on a real Docker engine, with the commands of the guide."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.compat.kubernetes.box import Box, read_commands

@@ -1,7 +1,5 @@
 """The wheels and the Debian package in dist/ work on Debian without a compiler, and the units run under systemd."""
 
-from __future__ import annotations
-
 import re
 import shlex
 

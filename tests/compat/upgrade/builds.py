@@ -1,7 +1,5 @@
 """The versions between which nodes are exchanged: the last one, this one, and the next one."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from pathlib import Path

@@ -4,8 +4,6 @@ interface.txt is the baseline: a test fails if one of its lines is no longer tru
 `make record-baseline` runs this module to record it again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 Each archive has an encrypted repository, its keys, and `expected.json`: what the running cluster answered.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -5,8 +5,6 @@
 `expected.json` has a token, and for each recovery point the argument of `quiesce restore` and the content.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from datetime import UTC, datetime

@@ -5,8 +5,6 @@ Each version runs this file with its own code. Later versions must open the dire
     .venv/bin/python -m tests.compat.upgrade.record_data_directory VERSION_OR_COMMIT
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tarfile

@@ -1,7 +1,5 @@
 """Two versions apply the same logs. If a result differs, replicas of different versions would differ, too."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

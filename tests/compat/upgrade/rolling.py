@@ -3,8 +3,6 @@
 Clients keep writing, a policy keeps running, and each mixed state takes a backup.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import shlex

@@ -1,7 +1,5 @@
 """Change files on the production fixture: a copy at the second site, a rotation of the keys, damage and its repair."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """No client write can stall the archive or move a recovery point. The status explains archiver failures."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator

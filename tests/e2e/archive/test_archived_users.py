@@ -1,7 +1,5 @@
 """With real daemons: users are as recent as the data, and their hashes stay in the encrypted repository."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Continuous backup in real coordinators: enabling and disabling it, a repository outage, and a salvage."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

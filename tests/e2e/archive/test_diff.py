@@ -1,7 +1,5 @@
 """`quiesce snapshots diff` with the live database uses the archive if it can, and says which method it used."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

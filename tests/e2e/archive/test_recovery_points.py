@@ -1,7 +1,5 @@
 """Times between snapshots, on the production fixture: every command that reads one, and the loss of the site."""
 
-from __future__ import annotations
-
 import shlex
 import threading
 import time

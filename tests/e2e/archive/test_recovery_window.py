@@ -3,8 +3,6 @@
 tests/robustness/backup_histories draws many more combinations of these faults, without processes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

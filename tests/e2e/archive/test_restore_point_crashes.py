@@ -1,7 +1,5 @@
 """Kills all daemons at random moments, and checks in the bucket alone what the returned calls had promised."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Restore points on real daemons: who may have a name, where it works, and when the call must fail."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

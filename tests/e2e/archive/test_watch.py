@@ -1,7 +1,5 @@
 """Watch on real nodes: through drains and kills, with users and statements, and at the limit of the change log."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import threading

@@ -1,7 +1,5 @@
 """A coordinator stops the reads whose caller has left, finishes changes and jobs, and keeps slow streams alive."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

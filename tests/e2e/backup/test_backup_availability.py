@@ -1,7 +1,5 @@
 """No request fails because of a backup, whichever client sends it. New work avoids the drained node."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import gzip

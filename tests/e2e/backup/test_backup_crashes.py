@@ -1,7 +1,5 @@
 """P3: if any process dies during a backup, the replica soon serves again, and the job ends."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

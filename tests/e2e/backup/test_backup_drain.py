@@ -1,7 +1,5 @@
 """Backups under client load: the drain, the choice of replica, concurrent requests, and cancellation."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """P4: a drained replica stores and votes. A second one is never drained. If none can be, a serving one is read."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

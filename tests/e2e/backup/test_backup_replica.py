@@ -1,7 +1,5 @@
 """A learner as the replica for backups: what clients see of it, and what a backup does when it fails."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import grpc

@@ -1,7 +1,5 @@
 """A cluster uses buckets only through a profile, while its environment has broken credentials and a dead proxy."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

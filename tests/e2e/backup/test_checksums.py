@@ -3,8 +3,6 @@
 The nodes and their workers have a bug from `tests.support.e2e.node_bugs`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

@@ -1,7 +1,5 @@
 """During a bucket outage, coordinator calls fail with the cause. Commands retry, and print why they are waiting."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

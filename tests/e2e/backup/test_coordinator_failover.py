@@ -1,7 +1,5 @@
 """Two coordinators: if the leading one fails, the other one continues its job. The old one can change nothing."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 

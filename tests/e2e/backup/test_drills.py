@@ -1,7 +1,5 @@
 """P8 on real processes: a drill verifies a snapshot by restoring and checking it, and then cleans up."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Every coordinator accepts every call. The client is grpcurl, which knows one address and never retries."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Backups to a bucket with real daemons: they wait for outages, blame no node for them, and keep their uploads."""
 
-from __future__ import annotations
-
 import base64
 import math
 import os

@@ -1,7 +1,5 @@
 """Log time stays ahead after most clocks were wrong. Snapshots and messages have calendar times all the same."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

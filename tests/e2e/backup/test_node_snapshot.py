@@ -1,7 +1,5 @@
 """One node's part in a snapshot and a restore: the worker lives as long as its caller, its lease and its daemon."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

@@ -1,7 +1,5 @@
 """Policies on real processes: manual and scheduled runs, and coordinator crashes."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import time

@@ -1,7 +1,5 @@
 """The command, a policy file, the Python client and plain gRPC accept and refuse the same generated policies."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import random

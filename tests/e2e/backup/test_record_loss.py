@@ -1,7 +1,5 @@
 """P30 with real processes: a mass deletion raises an alarm, and the last good snapshot survives at both sites."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from pathlib import Path

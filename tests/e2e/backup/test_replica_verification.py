@@ -1,7 +1,5 @@
 """P5: the manifest has the content id of each replica. A diverged replica is named, and its snapshot is refused."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Iterator

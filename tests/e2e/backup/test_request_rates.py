@@ -1,7 +1,5 @@
 """The requests that real nodes count for the chart of the status page."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 import time

@@ -1,7 +1,5 @@
 """Snapshots that callers request beside a schedule, with real daemons, TLS and users."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import zlib

@@ -1,7 +1,5 @@
 """Retention with real processes: rules, pins, restores, and a suspended worker whose old snapshots are deleted."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """P5: a record that changes behind the state machine reaches no snapshot, and the scrub names each replica with it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

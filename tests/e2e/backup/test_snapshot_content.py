@@ -1,7 +1,5 @@
 """P1, P6, P7: snapshots restore exactly, are identical across replicas, and upload only changed pages."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from pathlib import Path

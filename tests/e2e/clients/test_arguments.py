@@ -3,8 +3,6 @@
 The commands and methods are discovered from the program, so a new one is covered without changing these tests.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from dataclasses import dataclass

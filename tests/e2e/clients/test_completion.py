@@ -1,7 +1,5 @@
 """Tab completion in real shells: names and ids come from the cluster, and an unreachable cluster prints no error."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The console against a real cluster: statements, scripts, wrong input, exit codes, Ctrl-C, and the prompt."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

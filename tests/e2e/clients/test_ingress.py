@@ -1,7 +1,5 @@
 """Clients and commands behind an ingress: the setting `verify_host`, and the answers that a proxy gives itself."""
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

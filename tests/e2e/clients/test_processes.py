@@ -3,8 +3,6 @@
 EXIT_TEST_PROGRAMS sets the number of programs in the long tests.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

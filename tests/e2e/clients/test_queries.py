@@ -1,7 +1,5 @@
 """SQL through the client: a query sees one state while others write, and leaves nothing behind on a node."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import threading

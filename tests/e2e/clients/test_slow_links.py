@@ -1,7 +1,5 @@
 """Clients and commands on a slow or distant link finish their work, and still leave a frozen leader."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """Transactions and temporary ids on a real cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor

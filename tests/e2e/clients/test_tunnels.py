@@ -1,7 +1,5 @@
 """Clients and commands on a machine that reaches the cluster only through a forwarded port or a TCP load balancer."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """`quiesce web` on a real cluster: several clients work at the same time, and a node fails."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import http.client

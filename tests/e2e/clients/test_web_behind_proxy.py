@@ -1,7 +1,5 @@
 """The status page and OrientDB's HTTP interface behind real nginx, in a real browser."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

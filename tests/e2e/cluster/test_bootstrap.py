@@ -1,7 +1,5 @@
 """A new cluster starts when all its nodes run. A node that has lost its directory does not count as a new one."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections.abc import Iterator

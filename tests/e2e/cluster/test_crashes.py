@@ -1,7 +1,5 @@
 """`kill -9` of one node or all nodes: soon there is a leader, and each acknowledged write was applied once."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -3,8 +3,6 @@
 In every test, node 1 leads and commits the last writes with node 2 alone. Node 2 then loses them in a power failure.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 import shutil

@@ -3,8 +3,6 @@
 DISK_ROUNDS sets how often a new cluster is filled. The rounds differ in disk, reserve and size of the writes.
 """
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Nodes with failing, corrupt or slow disks exit, repair themselves or are avoided. No acknowledged write is lost."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A node with a full disk refuses writes, and accepts them again as soon as there is free space."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

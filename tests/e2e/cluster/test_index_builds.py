@@ -1,7 +1,5 @@
 """Indexes over many records are built while clients write and nodes die."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 

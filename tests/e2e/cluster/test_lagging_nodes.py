@@ -1,7 +1,5 @@
 """Followers behind slow or cut links: their readiness, and what clients, the status and backups make of it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

@@ -1,7 +1,5 @@
 """Raw gRPC calls to real nodes: exactly-once writes despite failures, reads at a log index, and overload errors."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

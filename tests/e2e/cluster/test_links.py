@@ -1,7 +1,5 @@
 """Real nodes behind links that are slow or cut."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A node that was down for a long time catches up from the log, which its peers keep on disk and not in memory."""
 
-from __future__ import annotations
-
 import base64
 import os
 import time

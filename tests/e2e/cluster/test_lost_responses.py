@@ -1,7 +1,5 @@
 """Writes without an answer, because the leader hangs: later reads of the same client show the final outcome."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterator

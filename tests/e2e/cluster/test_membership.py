@@ -1,7 +1,5 @@
 """Membership changes under load: no acknowledged write is lost, and a removed node cannot rejoin."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Invalid and interrupted membership changes."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import time

@@ -1,7 +1,5 @@
 """Daemons that have host names keep working if one of two name servers is dead."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

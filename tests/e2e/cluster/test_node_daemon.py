@@ -1,7 +1,5 @@
 """Three real node daemons: which requests a serving or drained node answers, and the effects of a kill."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

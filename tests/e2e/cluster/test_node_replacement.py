@@ -1,7 +1,5 @@
 """`quiesce nodes replace` on real daemons, whose options never change. The runbook's test adds users and `init`."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

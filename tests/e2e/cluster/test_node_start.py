@@ -1,7 +1,5 @@
 """A node daemon that cannot start reports a typed error with the matching exit code, and writes nothing."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from pathlib import Path

@@ -3,8 +3,6 @@
 This version needs Python 3.14. During an upgrade, it shares a cluster with 0.6.0, which may run on Python 3.11.
 """
 
-from __future__ import annotations
-
 import itertools
 import subprocess
 from pathlib import Path

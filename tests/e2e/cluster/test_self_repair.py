@@ -1,7 +1,5 @@
 """P24: when a node repairs itself, and when it must not. `tests/robustness/disk_damage` generates the damage."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from pathlib import Path

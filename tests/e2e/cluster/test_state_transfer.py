@@ -1,7 +1,5 @@
 """A state transfer finishes despite interruptions, elections and constant writes, and never copies damage."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

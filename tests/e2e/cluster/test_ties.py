@@ -1,7 +1,5 @@
 """P24: a copy of a wrong store never outvotes a correct one, and an operator can resolve the tie."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

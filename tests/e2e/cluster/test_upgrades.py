@@ -1,7 +1,5 @@
 """Rolling upgrades from the last version, and data directories of older ones. `make test-upgrade` runs this file."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

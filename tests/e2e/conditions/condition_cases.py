@@ -5,8 +5,6 @@ condition, and sends it in. The case follows the remedy, and the test waits for 
 yields once more before that. All cases share one site, which is healthy before and after each.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """P19: every condition is provoked for real. All views report it and its end, and its printed remedy ends it."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import urllib.error

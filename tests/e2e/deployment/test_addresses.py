@@ -1,7 +1,5 @@
 """Hosts that have only IPv6 addresses, and public addresses that no network interface has."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shlex

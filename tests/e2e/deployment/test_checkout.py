@@ -1,7 +1,5 @@
 """The standard Python tools work in a checkout, and never ask a registry for our distributions. This needs PyPI."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The chart's `policies` reach a real cluster through the rendered commands of its Job and its hook."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

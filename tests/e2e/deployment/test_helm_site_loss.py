@@ -1,7 +1,5 @@
 """The recovery of test_site_loss.py, with the commands, variables and mounts of the rendered Helm chart."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import ssl

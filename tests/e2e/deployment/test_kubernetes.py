@@ -1,7 +1,5 @@
 """The manifests' own commands on this machine: a new cluster, lost volumes, a drained host, and more nodes."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import runpy

@@ -1,7 +1,5 @@
 """Commands and daemons work in a Latin-1 locale."""
 
-from __future__ import annotations
-
 import json
 import os
 import pty

@@ -1,7 +1,5 @@
 """A log that is full, closed or stalled costs only log lines, and SIGHUP stops nothing."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

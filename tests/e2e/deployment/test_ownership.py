@@ -1,7 +1,5 @@
 """The daemons run as their own user, and an operator works as root."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -4,8 +4,6 @@ The daemons' certificates have only the name `quiesce`, and clients verify the h
 cannot use the nodes' own addresses, and every call passes through a proxy.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

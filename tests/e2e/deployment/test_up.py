@@ -1,7 +1,5 @@
 """`quiesce up`: children are restarted, stopped with it in order, and none outlives it."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -3,8 +3,6 @@
 The servers run with the minimum versions of their dependencies, and the client with the latest. This needs PyPI.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """P10: `quiesce export`: each command of the guide works, and each file can be imported again."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """P2: an export under full write load contains exactly the store at its log index, and delays no client."""
 
-from __future__ import annotations
-
 import json
 import random
 import threading

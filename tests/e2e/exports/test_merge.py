@@ -1,7 +1,5 @@
 """A merge into a database that clients use: all records appear at the same time, or nothing changes."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 OrientDB's own import leaves thousands of the links in these files on wrong records.
 """
 
-from __future__ import annotations
-
 import gzip
 import json
 import re

@@ -1,7 +1,5 @@
 """P10: real OrientDB exports can be imported into a three-node cluster and exported again unchanged."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import json

@@ -1,7 +1,5 @@
 """A Parquet export shows one state of a database: also while clients write, and at a time between snapshots."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

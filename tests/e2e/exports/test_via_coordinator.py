@@ -1,7 +1,5 @@
 """Imports and exports through the coordinator need no shared file system, and are cleaned up if interrupted."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import json

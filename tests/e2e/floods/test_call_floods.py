@@ -7,8 +7,6 @@ A flood does cause an election if the leader gets only a fraction of a core, as 
 therefore run one after another, and their folder is a shard of its own in `make test-all`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

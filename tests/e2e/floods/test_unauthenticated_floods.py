@@ -4,8 +4,6 @@ Each flood comes from the same address as the real callers, so that the server c
 Pass `-s` to see the measurements. `FLOOD_S` sets the duration of the long floods in seconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

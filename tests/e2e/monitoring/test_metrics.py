@@ -1,7 +1,5 @@
 """The metrics for Prometheus, about policies and nodes."""
 
-from __future__ import annotations
-
 import math
 import re
 from pathlib import Path

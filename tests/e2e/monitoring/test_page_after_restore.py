@@ -1,7 +1,5 @@
 """The status page of a restored cluster, whose policy is still paused, in a browser."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 `quiesce web` has the certificate of a daemon here, so it would be allowed everything if it used its own rights.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

@@ -3,8 +3,6 @@
 The screenshots are in the test's temporary directory. Look at them after a change.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import shlex

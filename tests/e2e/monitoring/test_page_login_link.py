@@ -1,7 +1,5 @@
 """`quiesce up` serves the status page, and prints a link that logs its owner in."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -3,8 +3,6 @@
 The screenshots are in the directory `screenshots` of the test's temporary directory. Look at them after a change.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

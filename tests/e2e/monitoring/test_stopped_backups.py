@@ -4,8 +4,6 @@ All rounds share one production site, with a daily policy and with hourly ones. 
 coordinators forward. So it checks the real limits of one hour and of six hours, and does not wait for them.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal

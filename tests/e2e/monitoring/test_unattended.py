@@ -1,7 +1,5 @@
 """Things that happen to a cluster that runs for years: a repository hangs, addresses change, daemons are stopped."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """The commands in the backup guides work as written. The tests supply the data and faults that the guides assume."""
 
-from __future__ import annotations
-
 import shlex
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The commands of each page with a comment `test: FIXTURE` run as they stand, and print what the page shows."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from contextlib import AbstractContextManager

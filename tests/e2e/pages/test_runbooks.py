@@ -1,7 +1,5 @@
 """Each runbook repairs its fault on the production fixture. The test causes the fault, and does what the prose says."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -4,8 +4,6 @@ They run on the production fixture, with the shipped timeouts and client options
 any order. So each test has a database of its own, and none may rely on which node leads.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 

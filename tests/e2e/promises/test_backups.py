@@ -1,7 +1,5 @@
 """The promises about snapshots."""
 
-from __future__ import annotations
-
 import secrets
 from typing import Any
 

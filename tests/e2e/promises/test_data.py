@@ -1,7 +1,5 @@
 """The promises about getting data back, and about what the status says of it."""
 
-from __future__ import annotations
-
 import json
 from concurrent.futures import ThreadPoolExecutor, wait
 

@@ -1,7 +1,5 @@
 """The promises about deletion and loss. Each test has a cluster of its own."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from pathlib import Path

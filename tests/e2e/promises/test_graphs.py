@@ -4,8 +4,6 @@ Both promises need two sites, which take longer to start than to check, so they 
 `tests/robustness/graphs` generates the changes; set SEED to get different ones.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The promise about changes of policies. It needs a webhook, so it has a cluster of its own."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from functools import partial

@@ -1,7 +1,5 @@
 """A replica that is cut off leaves the rotation. tests/e2e/cluster/test_lagging_nodes.py has the other faults."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

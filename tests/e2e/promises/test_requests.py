@@ -1,7 +1,5 @@
 """The promises about requests: what callers may send, and that they never get a wrong answer."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

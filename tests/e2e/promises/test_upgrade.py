@@ -1,7 +1,5 @@
 """P31 with real daemons. `make test-upgrade` does the same with the last published version, which it must build."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """With real daemons: Python, gRPC and the command all continue an interrupted restore at its original point."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """After the permanent loss of a majority, the surviving node becomes a new cluster with all the writes in its log."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

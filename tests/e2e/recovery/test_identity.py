@@ -1,7 +1,5 @@
 """Cluster identity after a reinstall, restore, salvage or rollback, always with the same configuration."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """With real processes and a bucket: an interrupted restore keeps its downloads, and a failed node finishes later."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

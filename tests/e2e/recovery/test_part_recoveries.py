@@ -1,7 +1,5 @@
 """Partial recoveries and drill assertions in a production setup: rights, concurrent clients, crashes, later backups."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Iterator

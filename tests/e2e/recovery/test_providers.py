@@ -1,7 +1,5 @@
 """Each storage provider is tested once as the lost main repository, and once as the surviving copy."""
 
-from __future__ import annotations
-
 import shlex
 from contextlib import ExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Snapshots of every recorded version restore for ever. See docs/contributing.md, "Record a version"."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import tarfile

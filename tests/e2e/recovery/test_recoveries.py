@@ -1,7 +1,5 @@
 """Recoveries in a production setup: the runbook's commands, rights, auditing, history, files, and later backups."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

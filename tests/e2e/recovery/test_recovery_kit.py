@@ -1,7 +1,5 @@
 """Daemons with TLS and the recovery kit: the doctor, a new key of the cluster, and a restore on nodes."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

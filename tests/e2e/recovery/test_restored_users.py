@@ -1,7 +1,5 @@
 """With real daemons: applications keep their tokens through a restore, and staging shares nothing with production."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import os

@@ -1,7 +1,5 @@
 """The site is lost: the buckets, the recovery kit and three commands bring the cluster back."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """Queries on snapshots and their diff, with real daemons: the same rows as after a restore, and the rights."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """History and undo in a production setup: rights, concurrent clients, a takeover, auditing, and later backups."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

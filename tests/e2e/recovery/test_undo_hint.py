@@ -1,7 +1,5 @@
 """The confirmation of `recover --replace` suggests an undo, but only if that undo leads to the same state."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

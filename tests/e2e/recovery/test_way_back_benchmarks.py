@@ -1,7 +1,5 @@
 """The benchmarks in dev/benchmarks/way_back run at a tiny size, and print a ratio for each of their goals."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Expensive writes cannot stall the cluster, and a node that stops applying its log reports that it is not ready."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import urllib.error

@@ -3,8 +3,6 @@
 The attacks come from the same address as the bystanders, which is the harder case.
 """
 
-from __future__ import annotations
-
 import contextlib
 import resource
 import secrets

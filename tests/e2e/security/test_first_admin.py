@@ -1,7 +1,5 @@
 """The administrator from `quiesce init` is an ordinary user, and the holder of the cluster's keys can always get in."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Iterator

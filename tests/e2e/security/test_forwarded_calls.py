@@ -1,7 +1,5 @@
 """A call that a follower forwards is treated like a direct one. The callers use plain gRPC, and never retry."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import itertools

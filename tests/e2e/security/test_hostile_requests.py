@@ -4,8 +4,6 @@ The methods are found by reflection, so a new one is covered automatically. A ki
 `ATTACKS` or `LONG_ATTACKS`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import multiprocessing

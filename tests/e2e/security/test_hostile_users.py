@@ -1,7 +1,5 @@
 """Costly patterns and uncountable requests harm no other user, and a node that is cut off stops trusting tokens."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import threading

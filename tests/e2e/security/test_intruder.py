@@ -4,8 +4,6 @@ These files are the node's `tls.key`, the repository key and the credentials of 
 the protection or destroys a kept snapshot must be refused, or reach the webhook.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """P12: wrong input is answered with a typed error, its own exit code, and nothing half-done."""
 
-from __future__ import annotations
-
 import gzip
 import os
 import socket

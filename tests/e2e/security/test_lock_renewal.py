@@ -1,7 +1,5 @@
 """P30: a kept snapshot stays locked after its first locks have expired, at both sites."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

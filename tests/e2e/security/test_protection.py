@@ -1,7 +1,5 @@
 """Write access to the storage, or a lost setting, does not make a cluster store plain snapshots."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

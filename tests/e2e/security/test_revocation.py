@@ -1,7 +1,5 @@
 """A revocation also holds for calls that are open or queued, and the last administrator is protected."""
 
-from __future__ import annotations
-
 import contextlib
 import queue
 import secrets

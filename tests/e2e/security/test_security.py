@@ -1,7 +1,5 @@
 """Unauthenticated callers and users without rights can do nothing, whichever method they call."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

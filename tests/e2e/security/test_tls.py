@@ -1,7 +1,5 @@
 """A cluster with TLS, and with a repository that is encrypted."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import ssl

@@ -4,8 +4,6 @@ Every test runs against both transports. After each test, the fixture `leader` c
 and that the node has released everything that they held.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

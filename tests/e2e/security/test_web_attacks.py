@@ -1,7 +1,5 @@
 """Callers who try to harm `quiesce web`, or to hide in the audit log. It runs as deployed: HTTPS, and no token."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import http.client

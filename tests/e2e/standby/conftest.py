@@ -1,7 +1,5 @@
 """A primary and its standby, with one node each and a repository in a directory."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Applications follow the primary through switchovers and failovers, with real processes."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import threading

@@ -1,7 +1,5 @@
 """What a forced promotion keeps, refuses and reports."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

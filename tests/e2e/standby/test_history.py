@@ -1,7 +1,5 @@
 """The history and the undo continue across a failover and a switchover, with real processes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

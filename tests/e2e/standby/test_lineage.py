@@ -1,7 +1,5 @@
 """Which history the commands read after a promotion or a trial restore, with real processes."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What an operator does with two sites from `quiesce init`. Each has one host, and the repositories are directories."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from copy import copy

@@ -1,7 +1,5 @@
 """A staging standby is promoted, and production notices nothing."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """All kinds of changes reach a standby while processes die and stall on both sites."""
 
-from __future__ import annotations
-
 import json
 import random
 import time

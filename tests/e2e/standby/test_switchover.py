@@ -1,7 +1,5 @@
 """Demotion, promotion and fencing with real processes. Most tests repeat a fault that another system had."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """Everything that follows a cluster also follows the undo of a migration: a standby, a watch, the archive, a backup."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The primary notices a dead standby, and stops its writes only for a standby that can take over."""
 
-from __future__ import annotations
-
 import json
 import uuid
 from collections.abc import Iterator

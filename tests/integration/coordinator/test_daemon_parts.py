@@ -1,7 +1,5 @@
 """All parts of a coordinator together, on the cluster in one process."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -1,7 +1,5 @@
 """What holds for every kind of job: takeover, repeated requests, and the rights to cancel and to read it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -4,8 +4,6 @@ All of the coordinator is real but its server; the cluster is in this process, a
 whatever is waited for next.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

@@ -1,7 +1,5 @@
 """A coordinator reads its documents from memory, but a stale cache never lets it publish or delete anything."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter

@@ -1,7 +1,5 @@
 """An in-process node with a real client, under expensive writes and with a stalled apply thread."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from pathlib import Path

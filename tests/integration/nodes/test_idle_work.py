@@ -1,7 +1,5 @@
 """An idle node sleeps. The test counts waits instead of timing them, so a busy machine can only lower the result."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -4,8 +4,6 @@ The node is a whole daemon with TLS, and the caller has the token of a user. The
 If a limit is exceeded, make the common case cheaper. Raise the limit only after `make bench CASES=secure-requests`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import statistics

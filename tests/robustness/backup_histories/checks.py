@@ -8,8 +8,6 @@
 6. The status reports a loss only after damage, lost changes or wrong clocks, and always after lost changes.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator

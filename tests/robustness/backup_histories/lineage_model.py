@@ -4,8 +4,6 @@ The model knows what really happened, and which objects a repository has. It rea
 `asker` is the cluster that runs a recovery or a query. None stands for a restore, which has only the repository.
 """
 
-from __future__ import annotations
-
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from tests.robustness.backup_histories.world import BackupHistory, Cluster, DamageableObjects, Promotion
 

@@ -4,8 +4,6 @@ The objects are in memory, and so are the records. The model is `Cluster.states`
 and the notes of `DamageableObjects`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy

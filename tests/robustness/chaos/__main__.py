@@ -4,8 +4,6 @@ Exit codes: 0 nothing wrong was found; 1 something was; 3 the run was too poor t
 no network namespaces.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

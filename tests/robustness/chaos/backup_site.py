@@ -1,7 +1,5 @@
 """The coordinator of a run, and the bucket into which it archives. Both are at the place of the clients."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterator

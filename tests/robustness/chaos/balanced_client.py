@@ -4,8 +4,6 @@ All gRPC channels of a process share its network namespace, so the client librar
 processes exchange pickled calls and results over the child's standard streams, one call at a time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import pickle

@@ -1,7 +1,5 @@
 """The ways in which clients call the cluster: with the client library, directly, and with repeated writes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The end of a run: after everything is healed, all nodes must have the same content."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

@@ -1,7 +1,5 @@
 """Reduces a history that is not linearizable to a small part that still shows the problem."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """The cluster, network and recorder that faults use."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The operations of clients and their times. The checks of linearizability use this history."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The history of one key. It is recorded during the run, and checked when the key is retired."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any

@@ -10,8 +10,6 @@ The verdict depends only on the history, because the search is limited by a numb
 search exceeds the limit, the verdict is "undecided", which does not count as a success.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass, field

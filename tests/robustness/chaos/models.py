@@ -1,7 +1,5 @@
 """Sequential models: the correct behaviour of one key if its operations come one at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """Polls every node for its status, and sends linearizable reads to it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from random import Random

@@ -4,8 +4,6 @@ They are created inside a user namespace of this process. So no privileges are n
 namespaces. The namespaces disappear with the last process in them.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Executes the fault steps of a run, and measures their effect on clients."""
 
-from __future__ import annotations
-
 import asyncio
 import bisect
 from collections.abc import Iterator

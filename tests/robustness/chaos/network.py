@@ -3,8 +3,6 @@
 Links drop packets without an error, separately in each direction.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import secrets

@@ -1,7 +1,5 @@
 """The node daemons, each at its place in the network."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Versions of a record at known log indexes. Versions never decrease, and each version has one value."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any

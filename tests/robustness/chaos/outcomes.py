@@ -1,7 +1,5 @@
 """Converts errors of calls to outcomes for the history."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
 
 from quiesce.client.retries import is_outcome_ambiguous

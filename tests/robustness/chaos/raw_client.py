@@ -1,7 +1,5 @@
 """Calls to one node without routing or retries."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from random import Random
 

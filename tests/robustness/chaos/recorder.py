@@ -1,7 +1,5 @@
 """The observations of a run: counts, times of acknowledged writes, log indexes and violations."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter, defaultdict

@@ -4,8 +4,6 @@ The oracle is the clients' history, not the changes: each workload says what a c
 is the end of a log entry, a position inside one, or a time. See tikv/tikv#16809: writes were missing after restarts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """The readable report of a run, and the check that the run did enough to be meaningful."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """One run: start the cluster, run clients and faults, heal everything, and check the results."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Sequence

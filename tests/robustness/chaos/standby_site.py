@@ -4,8 +4,6 @@ After each fault, the store of one node is copied. At the end, each copy must ha
 position, and each node must have the content id of the primary's nodes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """The objects that all clients of a run share."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Coroutine, Iterator
 from contextlib import asynccontextmanager

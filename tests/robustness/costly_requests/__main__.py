@@ -1,7 +1,5 @@
 """Searches for the requests that take the most processor time on a node. Exit code 1: one is above the goal."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

@@ -1,7 +1,5 @@
 """A case is a schema, stored records and one request. It has few parameters, so that a search can vary them."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, fields, replace

@@ -1,7 +1,5 @@
 """Cases in which the node edits vertices. The request is small, and the work depends on the stored records."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace

@@ -5,8 +5,6 @@ With `--storm 1000` this happens so often at random moments, while backups are m
 Exit codes: 0 all that must hold did; 1 something did not.
 """
 
-from __future__ import annotations
-
 import argparse
 import atexit
 import random

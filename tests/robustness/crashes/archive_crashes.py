@@ -1,7 +1,5 @@
 """A death or a pause at one point of continuous backup, and all that must hold after it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

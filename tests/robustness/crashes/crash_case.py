@@ -1,7 +1,5 @@
 """One death at one point, and all that must hold after it."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import time

@@ -1,7 +1,5 @@
 """Where there is something to die at."""
 
-from __future__ import annotations
-
 from quiesce_coordinator.jobs.backup.steps import BackupStep
 from quiesce_coordinator.jobs.drill.drill import ARCHIVE_STEPS, DrillStep
 

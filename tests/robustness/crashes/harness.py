@@ -1,7 +1,5 @@
 """The cluster at which crashes are dealt, the clients that use it meanwhile, and what must hold after each death."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """The writes that were acknowledged, and whether a snapshot has exactly those before its log position."""
 
-from __future__ import annotations
-
 import random
 import threading
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Crashes of a coordinator while it deletes the snapshots that a policy does not keep, or runs a restore drill."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Crashes at random moments, while backups are made one after another."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import threading

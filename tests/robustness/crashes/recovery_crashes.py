@@ -1,7 +1,5 @@
 """A death or a pause at one point of a recovery, and all that must hold after it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """An application that predicts the result of each transaction, and checks each read against its own list of writes."""
 
-from __future__ import annotations
-
 import asyncio
 import bisect
 import contextlib

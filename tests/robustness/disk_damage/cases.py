@@ -1,7 +1,5 @@
 """Turns a seed into a case: what is damaged, how, and what happens around the damage."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from random import Random

@@ -1,7 +1,5 @@
 """The kinds of files in a data directory, and the ways to damage them."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import dataclass
 from enum import StrEnum

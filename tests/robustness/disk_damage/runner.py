@@ -1,7 +1,5 @@
 """Runs series of cases in several processes, because a case mostly waits, and prints their outcomes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

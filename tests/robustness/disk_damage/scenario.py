@@ -5,8 +5,6 @@ findings, so that no hidden damage to the store is left for the next case. Damag
 remain, because a node reads those only for a follower, or in the log's own scrub every ten minutes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

@@ -3,8 +3,6 @@
 `make test-fuzz` builds the instrumented library first.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib
 import importlib.util

@@ -1,7 +1,5 @@
 """Everything that reads JSON: the checks of a body, index keys, and the records of an export in both directions."""
 
-from __future__ import annotations
-
 import json
 from array import array
 from typing import Any

@@ -1,7 +1,5 @@
 """The binary formats: requests of clients, answers of scans, segments of snapshots, and messages of Raft."""
 
-from __future__ import annotations
-
 import base64
 import json
 import random

@@ -1,7 +1,5 @@
 """Regular expressions: the parser, the automaton, and the count of the work to build it."""
 
-from __future__ import annotations
-
 from quiesce.limits import PATTERN_STEPS
 from quiesce_core._native import build_pattern
 from tests.support.core.patterns import COSTLY_PATTERNS, JAVA_MATCHES

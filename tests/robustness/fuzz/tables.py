@@ -4,8 +4,6 @@ The instrumented library ignores block checksums, so that mutations reach the de
 the results for intact files with RocksDB.
 """
 
-from __future__ import annotations
-
 import contextlib
 import tempfile
 from pathlib import Path

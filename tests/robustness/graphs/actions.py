@@ -1,7 +1,5 @@
 """Random calls through SQL and the record API, each with its effect on the model."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from functools import partial
 from random import Random

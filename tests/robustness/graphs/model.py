@@ -1,7 +1,5 @@
 """A graph without edge fields, and the search for an order of concurrent calls that explains what the clients saw."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

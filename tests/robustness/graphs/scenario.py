@@ -1,7 +1,5 @@
 """Runs the steps in both databases of the production fixture, and compares its backups, restores and standby."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """`make test-mutants`: plant each deliberate bug in a copy of the project; a test must fail."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

@@ -1,7 +1,5 @@
 """Deliberate bugs against durability and the promises. `Mutant` says how to describe one."""
 
-from __future__ import annotations
-
 from tests.robustness.mutants.mutant import Mutant
 
 _SIMULATION = "tests.robustness.simulation --first 1 --seeds 200 --failures 1"

@@ -1,7 +1,5 @@
 """A mutant, and how it is applied: it names an expression in a function, not a line number."""
 
-from __future__ import annotations
-
 import ast
 import builtins
 import symtable

@@ -1,7 +1,5 @@
 """The commands that write files, and how to check each result. Add every new command that writes files."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import ssl

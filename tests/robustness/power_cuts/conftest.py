@@ -1,7 +1,5 @@
 """All processes of these tests use TLS, are forked by one launcher, and report their fsyncs to one monitor."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

@@ -4,8 +4,6 @@ A cut shuts each file system down without writing its page cache, as xfstests do
 have no volatile cache of their own.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import fcntl

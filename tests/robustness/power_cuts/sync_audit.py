@@ -4,8 +4,6 @@ On ext4 and XFS, an fsync commits the journal, and with it all earlier changes o
 reveals that a directory was not synced (Pillai et al., "All File Systems Are Not Created Equal", OSDI 2014).
 """
 
-from __future__ import annotations
-
 import fnmatch
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Three nodes, the coordinator and the repository lose power simultaneously while an application writes."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Data that a command reported as written survives a power cut. A command interrupted by a cut can be rerun."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

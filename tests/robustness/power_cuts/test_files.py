@@ -1,7 +1,5 @@
 """Control tests showing that the harness detects unsynced data, and tests of fsyncs that no scenario isolates."""
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 import sys

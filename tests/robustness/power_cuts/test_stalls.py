@@ -3,8 +3,6 @@
 This test cuts no power, and needs no root. It is here because it watches the fsyncs of real daemons.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """After a power cut during the first `quiesce up`, the same command starts a cluster that its user can reach."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`make test-simulation`: run seeds; where one breaks a promise, say which, and how to see it again."""
 
-from __future__ import annotations
-
 import argparse
 import secrets
 import sys

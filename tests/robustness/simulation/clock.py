@@ -1,7 +1,5 @@
 """The clocks of a node. They run faster or slower than virtual time, and the wall clock jumps."""
 
-from __future__ import annotations
-
 from tests.robustness.simulation.scheduler import Scheduler
 
 _BEGIN_MS = 1_700_000_000_000

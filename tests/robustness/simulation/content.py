@@ -1,7 +1,5 @@
 """Checks that the content of a store is consistent: indexes, counters, checksums, page stamps and account balances."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Mapping

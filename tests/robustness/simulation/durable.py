@@ -3,8 +3,6 @@
 Only the parts of the log that have changed are read again.
 """
 
-from __future__ import annotations
-
 import zlib
 from pathlib import Path
 

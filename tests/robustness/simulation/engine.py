@@ -3,8 +3,6 @@
 Each write is atomic. After a power loss, a prefix of the writes since the last sync survives.
 """
 
-from __future__ import annotations
-
 import bisect
 import random
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """The file system under the store, on a simulated disk."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from quiesce.errors import DamagedStore

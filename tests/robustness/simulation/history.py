@@ -7,8 +7,6 @@ The log defines the order of all operations, so two checks are enough:
 * A read at index I returns the state that the entries up to I produce.
 """
 
-from __future__ import annotations
-
 import bisect
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Sets some limits of the product to very small values, so that runs reach them often."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A second check, independent of the log: is the history of each register linearizable?"""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from quiesce.internal.v1.peer_pb2 import Outcome

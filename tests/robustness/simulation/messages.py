@@ -1,7 +1,5 @@
 """Decodes messages of raft-rs: the fields of eraftpb.Message that the checks need."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 APPEND = 3

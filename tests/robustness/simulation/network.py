@@ -1,7 +1,5 @@
 """The network between nodes, and between clients and nodes."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 

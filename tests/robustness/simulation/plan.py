@@ -3,8 +3,6 @@
 This is swarm testing: a run without some faults gets further with the others (Groce et al., ISSTA 2012).
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, field, fields
 

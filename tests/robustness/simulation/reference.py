@@ -3,8 +3,6 @@
 Its caches are always warm, and those of a node are cold after each start. Their outcomes must be the same.
 """
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Virtual time in microseconds, and the queue of events."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The database of the simulated clients."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 At the end everything is healed, and the replicas must be equal.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """The trace of a run in readable form. It is written only on request."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 Trace = Callable[[str], None]

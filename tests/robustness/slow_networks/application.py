@@ -1,7 +1,5 @@
 """An application that keeps writing, and remembers each confirmed write. Its list of writes is the model."""
 
-from __future__ import annotations
-
 import base64
 import threading
 from collections.abc import Iterator, Sequence

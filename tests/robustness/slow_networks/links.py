@@ -1,7 +1,5 @@
 """Makes a proxy do what a step of a plan says."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -4,8 +4,6 @@ All times are scaled down, and the slowest link is scaled to the data. It needs 
 the data, which is longer than the silence timeout and the stall timeout, as with a full pack at 0.5 Mbit/s.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 from enum import Enum

@@ -3,8 +3,6 @@
 The seeds of a job share MinIO, but each has a new cluster, so that it can be repeated alone.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

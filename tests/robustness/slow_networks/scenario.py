@@ -4,8 +4,6 @@ The cluster reaches the bucket through one link, which its backups, its copies a
 restores run at another site, with a link of its own. The checks read the bucket directly.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections import Counter

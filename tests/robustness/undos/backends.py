@@ -1,7 +1,5 @@
 """Where a history runs: on a state machine in this process, or on real daemons through the command line."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Draws one history, runs it on a backend, and compares each state and each result with the model."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence

@@ -5,8 +5,6 @@ The model sees only the state of the database after each statement, and who ran 
 its earlier value, and leave all other cells alone.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field

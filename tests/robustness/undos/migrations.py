@@ -1,7 +1,5 @@
 """Runs one random migration on a backend, undoes it, and compares the whole database with the model."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from dataclasses import replace

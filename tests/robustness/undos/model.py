@@ -1,7 +1,5 @@
 """What a small graph contains, who has changed it, and what an undo or a recovery must make of it."""
 
-from __future__ import annotations
-
 import itertools
 from collections import defaultdict
 from collections.abc import Collection, Iterable

@@ -1,7 +1,5 @@
 """Random statements and transactions, each with its effect on the records of the model."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from random import Random
 from typing import Any

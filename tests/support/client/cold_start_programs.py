@@ -1,7 +1,5 @@
 """Applications that start under traffic. Tests run them like the programs in `process_programs`."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

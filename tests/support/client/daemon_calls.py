@@ -1,7 +1,5 @@
 """The calls of daemons, for tests that block."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from typing import Any

@@ -4,8 +4,6 @@ Its first argument lists the steps to take, such as `import_grpc,import_quiesce,
 like the programs of `process_programs`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import os

@@ -1,7 +1,5 @@
 """Applications that are interrupted during calls. They are run like those in process_programs.py."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import itertools

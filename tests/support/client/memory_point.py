@@ -1,7 +1,5 @@
 """A PointDatabase in memory, which remembers the pages that were read."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Iterator
 

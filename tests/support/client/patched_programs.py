@@ -3,8 +3,6 @@
 They are run like those in process_programs.py. Each imports the client itself, because the order of imports matters.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 import warnings

@@ -4,8 +4,6 @@ The arguments are that name, and the addresses of the nodes and of the coordinat
 nothing. This file imports only the client, so that any interpreter with the client's dependencies can run it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import gc

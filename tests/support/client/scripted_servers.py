@@ -4,8 +4,6 @@ They implement no rule of the store. Reads return fixed records. Sessions, write
 state machine, so that a test can see what a client's retries have applied.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Any document of the model, and how to compare two of them with their types."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from decimal import Decimal
 from typing import Any

@@ -1,7 +1,5 @@
 """The function of the client guide that keeps a copy of a database with a watch."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Generator
 from types import SimpleNamespace

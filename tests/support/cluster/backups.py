@@ -1,7 +1,5 @@
 """Three nodes that take real snapshots. The function of a worker runs in this process, when the test permits it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import io

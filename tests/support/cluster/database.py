@@ -1,7 +1,5 @@
 """SQL on the cluster in one process, through the client's own `DatabaseAccess`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager

@@ -1,7 +1,5 @@
 """Scripted faults around the methods of a real client. An error here is one that remains after all its retries."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect

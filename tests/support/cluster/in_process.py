@@ -1,7 +1,5 @@
 """The cluster in one process, and the interface that it shares with the cluster of real processes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import cached_property, partial

@@ -1,7 +1,5 @@
 """Replaces Raft: a proposal is committed at once, and all replicas apply it before the proposer continues."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Mapping, Sequence

@@ -4,8 +4,6 @@ Messages are serialized, and pass the real intake. A handler runs in the event l
 virtual time. If a handler raises anything but a QuiesceError, the caller gets that exception with its traceback.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import itertools

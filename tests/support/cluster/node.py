@@ -1,7 +1,5 @@
 """Connects the services of a node as `RunningNode` does, but without users and the upkeep of the disk."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """A copier with its repositories."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """A temporary cluster in memory. Tests choose the step at which it fails or waits."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 from collections.abc import Callable, Sequence

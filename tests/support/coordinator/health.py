@@ -1,7 +1,5 @@
 """A healthy state, from which tests derive faults."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

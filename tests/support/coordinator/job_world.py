@@ -1,7 +1,5 @@
 """Everything that can go wrong around one backup. The real job manager runs in virtual time, against fake seams."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Builds the parts of a coordinator on the cluster in one process."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import time

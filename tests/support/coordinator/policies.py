@@ -1,7 +1,5 @@
 """A coordinator's policies, scheduler and backups on an in-process cluster, with a fake clock for the schedules."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

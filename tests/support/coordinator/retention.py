@@ -1,7 +1,5 @@
 """The parts of a coordinator that apply retention."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

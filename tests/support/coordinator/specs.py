@@ -1,7 +1,5 @@
 """The settings of policies, in few words."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from quiesce.v1.policies_pb2 import PolicySpec, Schedule

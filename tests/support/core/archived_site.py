@@ -1,7 +1,5 @@
 """A site with continuous backup, for the history and the undo. Each write takes one second."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Small exports for tests of the import."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

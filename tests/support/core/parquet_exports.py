@@ -1,7 +1,5 @@
 """Exports of given bodies without a cluster, and a reader that rebuilds the documents as the format says."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncGenerator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Regular expressions that tests and the fuzzer start from."""
 
-from __future__ import annotations
-
 # The answers are those of `String.matches` in Java 17.
 JAVA_MATCHES = [
     ("[a-z&&[^aeiou]]+", ["xyz"], ["xay"]),

@@ -1,7 +1,5 @@
 """Reading an export with the product's reader, and comparing with the reference reader."""
 
-from __future__ import annotations
-
 import base64
 import json
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Databases and faults for the tests of imports and exports."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 from unittest import mock

@@ -1,7 +1,5 @@
 """Runs the engines of recoveries on the cluster in one process."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections import Counter

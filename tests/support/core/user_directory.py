@@ -1,7 +1,5 @@
 """Lets a test decide how an `Authorizer` resolves the tokens of users."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 
 from quiesce_core.server.access import Caller, UserDirectory

@@ -1,7 +1,5 @@
 """A backup that runs beside a test, and what clients see meanwhile."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable

@@ -5,8 +5,6 @@ with Bystanders(cluster).unharmed():
 ...  # End the attack.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import threading

@@ -1,7 +1,5 @@
 """Runs scripts in `quiesce console`."""
 
-from __future__ import annotations
-
 from dev.harness.cli import Answer, quiesce
 from dev.harness.cluster import Cluster
 

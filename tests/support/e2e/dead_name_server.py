@@ -4,8 +4,6 @@
 it replaces /etc/resolv.conf, and listens on port 53.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

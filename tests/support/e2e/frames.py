@@ -1,7 +1,5 @@
 """HTTP/2 frames written by hand: calls that no gRPC library makes, such as one whose request never comes."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import socket

@@ -1,7 +1,5 @@
 """Calls a daemon with grpcurl, which knows one address and never retries."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from dataclasses import dataclass

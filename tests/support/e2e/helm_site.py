@@ -4,8 +4,6 @@ This replaces the kubelet and the DNS. A pod is a loopback address, and each of 
 and variables, mount paths and names of Services become these directories and addresses.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

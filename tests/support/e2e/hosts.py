@@ -1,7 +1,5 @@
 """A small cluster whose daemons run in unusual surroundings: as another user, in another locale, or with a bad log."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pwd

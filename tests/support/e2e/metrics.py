@@ -1,7 +1,5 @@
 """Reads the metrics of a daemon, and checks that the files in deploy/ use no others."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

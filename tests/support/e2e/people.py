@@ -1,7 +1,5 @@
 """A small database of people, and writers that keep what was acknowledged to them."""
 
-from __future__ import annotations
-
 import random
 import threading
 from dataclasses import dataclass, field

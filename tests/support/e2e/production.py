@@ -5,8 +5,6 @@ users, two databases, an encrypted and locked bucket, and a copy on a second ser
 Test each new feature on it. A host is a loopback address with a directory that stands for its file system.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

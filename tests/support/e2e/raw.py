@@ -1,7 +1,5 @@
 """The services of one node by raw stubs, for tests of what a node itself says."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

@@ -1,7 +1,5 @@
 """Observes whether a node of a `LinkedCluster` is in rotation. The cluster must serve metrics."""
 
-from __future__ import annotations
-
 import json
 
 from dev.harness.cli import quiesce

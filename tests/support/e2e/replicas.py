@@ -1,7 +1,5 @@
 """Damages a replica silently, and shows what a backup then contains."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A standby of the production fixture, created with the commands of docs/guide/standby.md."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager

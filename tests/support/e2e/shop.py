@@ -1,7 +1,5 @@
 """The cheapest cluster with continuous backup: one node, and rows whose history the test knows."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

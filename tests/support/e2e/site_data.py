@@ -1,7 +1,5 @@
 """Writes and reads the data of the production fixture."""
 
-from __future__ import annotations
-
 import urllib.error
 import urllib.request
 from typing import Any

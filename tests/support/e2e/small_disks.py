@@ -1,7 +1,5 @@
 """Clusters whose nodes have small disks of their own, and the means to fill them."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

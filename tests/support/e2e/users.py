@@ -1,7 +1,5 @@
 """Calls and commands with the token of a user."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

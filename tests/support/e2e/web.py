@@ -1,7 +1,5 @@
 """Clients of `quiesce web`: HTTP requests, and a browser."""
 
-from __future__ import annotations
-
 import base64
 import http.client
 import json

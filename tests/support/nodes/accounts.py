@@ -1,7 +1,5 @@
 """Users in replicas and in encrypted snapshots."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from quiesce.internal.v1.peer_pb2 import Account, ChangeAccount, Command

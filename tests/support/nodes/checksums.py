@@ -1,7 +1,5 @@
 """Applies commands, and compares the rolling checksums with the records."""
 
-from __future__ import annotations
-
 from quiesce.internal.v1.checkpoints_pb2 import RecordVerificationRequest
 from quiesce.internal.v1.peer_pb2 import Command
 from tests.robustness.simulation.content import check_checksums

@@ -1,7 +1,5 @@
 """Ways to damage a data directory."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

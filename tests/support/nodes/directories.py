@@ -1,7 +1,5 @@
 """Directories of nodes that stopped, with a log that goes further than what is committed or applied."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path

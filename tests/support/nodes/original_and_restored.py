@@ -1,7 +1,5 @@
 """Generates commands for a replica and its restored copy, which must behave alike."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A Raft group in one process: real logs and connections, but a dictionary as its state, and no service for clients."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

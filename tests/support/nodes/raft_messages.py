@@ -1,7 +1,5 @@
 """Random Raft messages, and cores that receive them."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 

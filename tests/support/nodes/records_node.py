@@ -1,7 +1,5 @@
 """The service for records over a real store, without a log."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Backs up and restores real stores, without any daemon."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Records as (position, version, kind, body), and as keys and values of the store."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import groupby
 

@@ -1,7 +1,5 @@
 """The consensus of node 1 without a log, for tests of what a leader decides. The test sets what the leader sees."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A store in memory, as the worker reads it, and how to make a snapshot of it."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """A real store that follows the archive of an `ArchivedReplica`, through the code of the follower. No daemon runs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from quiesce.internal.v1.change_log_pb2 import ApplyChangesRequest, ChangeRoleRequest

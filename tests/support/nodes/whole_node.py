@@ -1,7 +1,5 @@
 """A whole node daemon in this process, with its ports and threads."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

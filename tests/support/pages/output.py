@@ -3,8 +3,6 @@
 A page shows real ids, times, sizes and counters. The comparison masks them, because they differ in each run.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

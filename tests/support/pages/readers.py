@@ -12,8 +12,6 @@ Comments in a page direct what its reader does not see:
     deployed: DIRECTORY     copies the output of `quiesce init` to its hosts, and starts their daemons
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

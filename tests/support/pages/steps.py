@@ -1,7 +1,5 @@
 """Reads the commands of a page, the output that it shows, and the directives in its comments."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A real store with its change log, whose snapshots and changes go into a real repository. No daemon runs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from dev.harness.archives import get_position

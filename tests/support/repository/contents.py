@@ -1,7 +1,5 @@
 """Reads and damages the content of a repository."""
 
-from __future__ import annotations
-
 from quiesce_core.repository import Repository
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from tests.support.nodes.snapshots import MemoryStore

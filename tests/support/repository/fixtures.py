@@ -1,7 +1,5 @@
 """Repositories for tests: in a directory, and in a bucket of each provider."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Backups into a locked bucket, attacks on it, and lock periods that pass within a test."""
 
-from __future__ import annotations
-
 import time
 from datetime import UTC, datetime
 

@@ -1,7 +1,5 @@
 """Example manifests."""
 
-from __future__ import annotations
-
 import msgspec
 
 from quiesce_core.snapshot.lineage import Lineage

@@ -5,8 +5,6 @@ commands of tests/support/nodes/entries.py. `take_snapshot` in tests/support/nod
 of a `MemoryStore`, which takes any bytes at any position.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Processes that work on one repository. Each waits before every operation until the test continues or kills it."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 

@@ -1,7 +1,5 @@
 """A repository whose writers, removers, collectors and readers work at the same time, and what must always hold."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import random

@@ -1,7 +1,5 @@
 """Object stores that hang, or that record their requests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

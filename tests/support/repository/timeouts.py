@@ -1,7 +1,5 @@
 """Shortens the timeouts for requests to repositories, in this process and in the processes that it starts."""
 
-from __future__ import annotations
-
 import json
 import os
 

@@ -1,7 +1,5 @@
 """Sends requests to an ASGI application without a network."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """A terminal, and answers of servers for the commands to print."""
 
-from __future__ import annotations
-
 import io
 import json
 from collections.abc import Iterator

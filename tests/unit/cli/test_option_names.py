@@ -1,7 +1,5 @@
 """Errors name arguments as Python does, and commands show them as options."""
 
-from __future__ import annotations
-
 import io
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The client's timeouts must follow the real clock. tests/e2e/clients/test_processes.py runs it with faked ones."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

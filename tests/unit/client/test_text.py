@@ -1,7 +1,5 @@
 """quiesce.text: amounts and times as people write and read them."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from datetime import UTC

@@ -1,7 +1,5 @@
 """The coordinator's configuration."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

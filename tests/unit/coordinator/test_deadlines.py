@@ -2,8 +2,6 @@
 
 # ruff: noqa: N802
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """A forwarded call that must not be repeated gets the answer of the leader, if the leader changes meanwhile."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 from unittest import mock

@@ -1,7 +1,5 @@
 """The percentage and the remaining time of a job, and how many messages a stream needs for them."""
 
-from __future__ import annotations
-
 from quiesce.v1.jobs_pb2 import JOB_STATE_RUNNING, Job, StepProgress
 from quiesce_coordinator.api.job_streams import HEARTBEAT_S, ProgressMessages
 from quiesce_coordinator.jobs.progress import ProgressEstimator

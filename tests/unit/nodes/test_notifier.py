@@ -1,7 +1,5 @@
 """Background tasks sleep until a notification, and the state machine sends one for each change that they depend on."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

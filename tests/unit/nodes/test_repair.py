@@ -1,7 +1,5 @@
 """From whom a node accepts a store, and when it must not repair itself."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

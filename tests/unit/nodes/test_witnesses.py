@@ -1,7 +1,5 @@
 """A store and its copies count as one witness, and an operator's decision settles only the present tie."""
 
-from __future__ import annotations
-
 import itertools
 from dataclasses import dataclass, field
 from functools import partial

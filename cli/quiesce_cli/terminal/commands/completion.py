@@ -4,8 +4,6 @@ Shells run this command on every start, so this module must import quickly. The 
 are in `quiesce_cli.terminal.completion`, because they need the client, which is slow to import.
 """
 
-from __future__ import annotations
-
 import click
 from click.shell_completion import BashComplete, FishComplete, get_completion_class
 

@@ -1,7 +1,5 @@
 """The `quiesce console` command: opens a session, then runs a script or the interactive prompt."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

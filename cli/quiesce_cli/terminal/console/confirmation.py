@@ -3,8 +3,6 @@
 The console shows this description when it asks for confirmation.
 """
 
-from __future__ import annotations
-
 import re
 
 from quiesce.client import Client

@@ -4,8 +4,6 @@ Links must point to existing records, both vertices of an edge must link back to
 to records of the indexed class. To check storage blocks and checksums, run `quiesce nodes check` on a stopped node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple

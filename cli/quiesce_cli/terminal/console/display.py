@@ -3,8 +3,6 @@
 Each `describe_*` function returns a pair: the text to display, and the equivalent data for `--output json`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

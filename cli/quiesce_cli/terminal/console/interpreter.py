@@ -3,8 +3,6 @@
 EXPORT, IMPORT, BACKUP and RESTORE are delegated to the corresponding `quiesce` subcommands.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import sys

@@ -1,7 +1,5 @@
 """The interactive prompt, with history, completion, and statements that span several lines."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """The state of a console session, and its connection to the cluster or to a snapshot."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from collections.abc import Callable

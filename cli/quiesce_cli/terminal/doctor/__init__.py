@@ -4,8 +4,6 @@
 is a function that yields problems, and is run by `run_checks`. A check must never change anything.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future

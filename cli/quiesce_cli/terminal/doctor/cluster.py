@@ -1,7 +1,5 @@
 """Diagnoses a running cluster for `quiesce doctor`: its conditions, and problems that only this machine can see."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from quiesce import __version__

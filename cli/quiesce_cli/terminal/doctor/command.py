@@ -1,7 +1,5 @@
 """The `quiesce doctor` command: checks a cluster and its hosts for common problems, and suggests remedies."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterable, Sequence

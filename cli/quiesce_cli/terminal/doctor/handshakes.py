@@ -3,8 +3,6 @@
 The two ports use different TLS libraries, and each rejects some keys and chains that the other accepts.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ssl
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 They parse the configuration exactly as the daemon does, and also work before the daemon's first start.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ctypes

@@ -1,7 +1,5 @@
 """The `quiesce status` command: a short health summary of a cluster and its backups."""
 
-from __future__ import annotations
-
 import asyncio
 
 import click

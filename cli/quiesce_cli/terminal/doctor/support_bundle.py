@@ -3,8 +3,6 @@
 The bundle must never contain records or secrets, so every part passes through `redact_secrets`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

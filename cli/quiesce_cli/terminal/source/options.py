@@ -1,7 +1,5 @@
 """The command-line options that select a repository and a recovery point."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any

@@ -4,8 +4,6 @@
 calls the same functions as the coordinator's services.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """The clients for backups, and for the restore drills that test them."""
 
-from __future__ import annotations
-
 import builtins
 from collections.abc import Mapping, Sequence
 from functools import reduce

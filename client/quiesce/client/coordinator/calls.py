@@ -4,8 +4,6 @@ A cluster may have several coordinators, one of which is the leader. `Coordinato
 handles retries. `ServiceClient` adds the file uploads that the individual services share.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """`AsyncCoordinator`, the entry point for backups, restores and the other coordinator services."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Self

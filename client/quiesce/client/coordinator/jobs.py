@@ -1,7 +1,5 @@
 """Starts and follows jobs: backups, recoveries and restore drills. A job belongs to the cluster, not to its caller."""
 
-from __future__ import annotations
-
 import asyncio
 import builtins
 import contextlib

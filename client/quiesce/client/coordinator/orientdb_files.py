@@ -1,7 +1,5 @@
 """The client that imports and exports OrientDB's files through a coordinator."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """The clients for scheduled backups, and for the retention of their snapshots."""
 
-from __future__ import annotations
-
 import builtins
 from collections.abc import Mapping, Sequence
 from datetime import datetime

@@ -1,7 +1,5 @@
 """The client for recoveries, which bring all or part of a database from a backup into the running cluster."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from datetime import datetime
 from pathlib import Path

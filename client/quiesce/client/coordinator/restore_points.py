@@ -1,7 +1,5 @@
 """The client for restore points, which are named positions in the archive of continuous backup."""
 
-from __future__ import annotations
-
 import builtins
 import uuid
 

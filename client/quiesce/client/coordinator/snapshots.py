@@ -1,7 +1,5 @@
 """The client for the snapshots in repositories."""
 
-from __future__ import annotations
-
 import builtins
 import contextlib
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The client for switchover and failover between a primary cluster and its standby."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

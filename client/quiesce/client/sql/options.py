@@ -1,7 +1,5 @@
 """The deadline and read consistency of one SQL statement, which apply to every request that it sends."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field

@@ -6,8 +6,6 @@ that does not work, it restarts with a view. For a lookup (`quiesce.sql.reads.lo
 it needs no thread either.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Mapping, Sequence, Sized
 from functools import partial
 from typing import Any

@@ -5,8 +5,6 @@ if that definition is still current, so the schema and the records are as consis
 Otherwise the query restarts with a view, which replaces the cached definition, and with it all cached plans.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, NamedTuple, NoReturn

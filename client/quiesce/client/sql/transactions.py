@@ -4,8 +4,6 @@ Transactions are optimistic. They read from one view, buffer their changes in th
 atomic write on commit, which is when conflicts are detected.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import time

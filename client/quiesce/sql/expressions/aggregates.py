@@ -4,8 +4,6 @@ The planner separates aggregate calls from their surrounding expressions with `A
 computes them. count, min, max, sum and avg are defined here; list, set and the like are in collection_functions.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from decimal import Decimal

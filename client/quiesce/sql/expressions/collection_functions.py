@@ -4,8 +4,6 @@ Most of them act as aggregates when called with one argument in the SELECT list:
 value per row. When called with several arguments, the same collector class combines those arguments instead.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from typing import Any

@@ -5,8 +5,6 @@ OType.convert in OrientDB 3.2. docs/sql.md shows the table and lists the differe
 no part of a timestamp string is silently dropped.
 """
 
-from __future__ import annotations
-
 import base64
 import math
 import re

@@ -4,8 +4,6 @@ An expression's syntax tree is compiled once into nested closures, called evalua
 An evaluator that follows a link may raise LinkCacheMiss, so it must be run through the context's `LinkCache`.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

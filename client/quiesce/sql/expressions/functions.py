@@ -1,7 +1,5 @@
 """Built-in scalar functions and methods. Graph functions are in graph.py, and aggregates in aggregates.py."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

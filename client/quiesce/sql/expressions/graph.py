@@ -5,8 +5,6 @@ edge is a record with the links `out` and `in`. A lightweight edge has no record
 vertex. A field such as `in_stock` is an ordinary field if it holds no links, or if the record is not a vertex.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 

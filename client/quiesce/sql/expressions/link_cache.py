@@ -4,8 +4,6 @@ Fetching each link separately would cost one request per row. Instead, a cache m
 the missing records of many rows are fetched together, and those rows are evaluated again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import chain
 

@@ -4,8 +4,6 @@ Arithmetic follows OrientDB 3.2 (OMathExpression, OSQLFunctionAverage): the resu
 operands. An integer combined with a FLOAT becomes a FLOAT.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import suppress

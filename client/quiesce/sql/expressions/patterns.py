@@ -1,7 +1,5 @@
 """Pattern matching for LIKE and MATCHES. Both run in time linear in the length of the input string."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

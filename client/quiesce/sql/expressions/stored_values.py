@@ -5,8 +5,6 @@ property, or a number in a list of strings. If such a value kept its stored type
 its index key, and a query would return different rows depending on whether it used the index.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from contextlib import suppress

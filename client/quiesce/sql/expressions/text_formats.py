@@ -1,7 +1,5 @@
 """Implements `format(pattern, …)` and `.format(pattern)` for the commonly used subset of Java's String.format."""
 
-from __future__ import annotations
-
 import math
 import re
 from datetime import UTC, datetime

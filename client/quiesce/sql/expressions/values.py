@@ -10,8 +10,6 @@ then case. Spaces and hyphens are only as significant as accents. The order was 
 the JDK's collator. As in the JDK, non-Latin scripts are sorted by code point.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 import unicodedata

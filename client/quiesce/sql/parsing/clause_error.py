@@ -1,7 +1,5 @@
 """The syntax errors that the grammar cannot express, such as a clause that occurs twice."""
 
-from __future__ import annotations
-
 
 class ClauseError(Exception):
     """Raised while a syntax tree is built, where positions are unknown because statements share their templates.

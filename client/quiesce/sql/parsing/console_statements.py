@@ -4,8 +4,6 @@ An address is `remote:HOST/NAME USER PASSWORD`, `plocal:/PATH/NAME`, or `NAME`. 
 ignored: each part is either used, rejected, or reported to the user as having no effect.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

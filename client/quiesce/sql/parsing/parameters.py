@@ -3,8 +3,6 @@
 Values become literal nodes in the syntax tree. They are never parsed as SQL, which rules out SQL injection.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from datetime import date, datetime
 from decimal import Decimal

@@ -4,8 +4,6 @@ lark does the parsing, from grammar.lark. This module translates lark's errors i
 distinguishes syntax errors from OrientDB features that Quiesce does not support.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Converts lark's parse tree to the syntax tree. Each rule of grammar.lark has a method of the same name."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable

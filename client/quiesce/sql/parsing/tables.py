@@ -4,8 +4,6 @@ dev/scripts/generate_parser.py writes that file. We avoid lark's own cache becau
 temporary directory, which would let another user run arbitrary code.
 """
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 from importlib import resources

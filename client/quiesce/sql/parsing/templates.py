@@ -5,8 +5,6 @@ the tree that contain neither are built only once. `WHERE id = 1` and `WHERE id 
 that writes values into its statements is parsed as rarely as one that uses parameters.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ is unrestricted. key_ranges.py computes the columns, and index_reads.py reads th
 The choice depends on the values of constants and subqueries, so it is made at execution time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple

@@ -5,8 +5,6 @@ which rows LIMIT selects, the order of ties, or floating-point sums. If an index
 entries, the reader falls back to the next access path before it returns any record from that index.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 

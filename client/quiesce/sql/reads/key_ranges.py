@@ -5,8 +5,6 @@ rechecked on the records, so every rule here errs on the wide side. Unlike in Or
 changes a query's result.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from datetime import UTC

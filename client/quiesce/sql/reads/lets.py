@@ -5,8 +5,6 @@ row. A correlated subquery, which uses `$parent.$current`, is also turned into a
 each row's values substituted, so that it can use indexes even though index selection only handles constants.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from dataclasses import replace
 

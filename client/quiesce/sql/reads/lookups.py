@@ -8,8 +8,6 @@ The expressions of a lookup only compare fields with constants. Its running time
 most its *weight* times the size of its records.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, fields, replace

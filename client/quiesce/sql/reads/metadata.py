@@ -1,7 +1,5 @@
 """The rows of `metadata:schema` and `metadata:indexmanager`, with the field names of OrientDB's own records."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -6,8 +6,6 @@ Concatenating the pieces from the last step gives the value of the whole path. E
 for a batch of pieces in one request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple

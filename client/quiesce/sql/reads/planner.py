@@ -4,8 +4,6 @@ A `QueryPlan` pairs a SELECT with a *row source*, such as a class scan or anothe
 Indexes are chosen later, by index_choice.py. This module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 

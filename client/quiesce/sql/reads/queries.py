@@ -4,8 +4,6 @@ Rows stream through a pipeline of generators: source, WHERE, projection or aggre
 finally SKIP and LIMIT. Stages that must buffer rows are bounded by `MemoryLimits`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from copy import copy
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ The WHERE condition runs on a partial row that contains just the fields that it 
 are decoded further. The ordinary evaluator computes all expressions, so this module contains no SQL semantics.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, TypedDict, cast

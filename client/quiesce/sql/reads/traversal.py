@@ -1,7 +1,5 @@
 """Executes TRAVERSE breadth first. Links are followed lazily, as the rows of the next level are consumed."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import count, groupby

@@ -5,8 +5,6 @@ popular vertex could therefore fail on every attempt. After the first conflict, 
 the edges asks the node to compare the vertex's non-edge fields instead of its version.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 
 import msgspec

@@ -5,8 +5,6 @@ conflict with another writer, the batch is reread and recomputed. A statement wi
 whole. Inside a transaction the writes are only staged, so conflicts cannot occur until the commit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 An unsupported form, such as a path into another record, raises an error instead of silently having no effect.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Mapping
 from typing import Any

@@ -5,8 +5,6 @@ or deleted, and refuses to delete a vertex that still has edges. The graph is th
 regardless of concurrent clients.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any

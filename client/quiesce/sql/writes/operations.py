@@ -4,8 +4,6 @@ Each expected version is checked twice. It is first compared with the transactio
 never succeed fails immediately. The commit checks it again, and a failure there means a concurrent modification.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 

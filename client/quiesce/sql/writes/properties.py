@@ -1,7 +1,5 @@
 """Applies the schema to written values: converts each value to its property's type, and fills in property defaults."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The RETURN clause of a write statement: collects the written records, and computes the result rows from them."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Sequence
 

@@ -6,8 +6,6 @@ are kept separately from the vertex, and applied when it is read. The checks her
 early: the node repeats them at commit time.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Container, Iterable, Mapping, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ If two clients both find no record and try to create it, a unique index must rej
 an index is refused even if a record matches, because it would pass in tests and then create duplicates under load.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from quiesce.errors import DuplicateKey, InvalidRequest, StatementNotSupported, UnfitValue

@@ -28,8 +28,6 @@ If **the coordinator** dies or loses its leadership, the job stops without any c
 `run_backup` again. If no coordinator takes over, the lease expires, and the replica returns to service by itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Coroutine

@@ -1,7 +1,5 @@
 """Connects backups to the job manager: validates requests, queues them, and calls `run_backup` for each."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Sequence

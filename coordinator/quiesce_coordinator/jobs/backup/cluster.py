@@ -4,8 +4,6 @@ They survey the cluster, wait for a replica to reach a state, and collect the di
 `replicas.py` makes the decisions based on the results.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """Derives from earlier backup jobs which nodes the next backup should avoid. Job lists must be sorted newest first."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Collection, Sequence
 

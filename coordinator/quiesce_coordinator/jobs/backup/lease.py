@@ -7,8 +7,6 @@ cannot keep a replica out of service.
 An operator's maintenance lease is separate. It ends the backup's drain, but never the backup's lease.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterator

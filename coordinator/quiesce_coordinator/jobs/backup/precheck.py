@@ -1,7 +1,5 @@
 """The first step of a backup: finds out who can write to the repository, before any replica is drained."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

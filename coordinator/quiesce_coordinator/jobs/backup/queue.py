@@ -7,8 +7,6 @@ The policies and the callers take turns, so that neither can starve the other: a
 requested backup. Among the callers, the users take turns as well.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

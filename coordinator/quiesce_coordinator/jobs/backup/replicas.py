@@ -4,8 +4,6 @@
 checksums and content ids that the nodes have at one log position.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 

@@ -4,8 +4,6 @@ Every backup starts from a `CreateBackupRequest`, whether a caller or the schedu
 by building the request that it would send, so a policy that can be saved can also run.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from google.protobuf.field_mask_pb2 import FieldMask

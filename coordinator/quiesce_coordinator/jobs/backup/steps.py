@@ -1,7 +1,5 @@
 """The steps of a backup, with their timeouts and retry limits."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Self
 

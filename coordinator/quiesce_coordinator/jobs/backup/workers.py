@@ -3,8 +3,6 @@
 The work runs in worker processes on the nodes. The coordinator only receives their progress and results, never records.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 from collections.abc import AsyncIterator, Callable, Sequence

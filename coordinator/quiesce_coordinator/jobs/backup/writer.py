@@ -8,8 +8,6 @@ same id, and the markers are removed only when the job finishes, so no failure l
 briefly. See "Writers" in docs/formats/repository.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

@@ -4,8 +4,6 @@ The two sides are independent: the next snapshot was read from a replica's store
 change log. A drill runs this proof in a child process, because it merges all changed records.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

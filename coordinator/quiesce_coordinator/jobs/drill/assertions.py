@@ -3,8 +3,6 @@
 `assertion_process.py` runs them. This module has few imports, because the code for policies needs it too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -7,8 +7,6 @@ With continuous backup, two more steps test the archive. If they fail, the drill
 because it can be restored without the archive.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping

@@ -1,7 +1,5 @@
 """Connects restore drills to the job manager. Only one drill runs at a time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 

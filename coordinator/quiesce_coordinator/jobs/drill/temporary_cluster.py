@@ -3,8 +3,6 @@
 Its files are kept in a scratch directory that belongs to one coordinator, and that is empty between drills.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

@@ -4,8 +4,6 @@ The process sends `JobProgress` messages to the coordinator, and the last messag
 cancel the process, the coordinator sends SIGKILL.
 """
 
-from __future__ import annotations
-
 import asyncio
 from itertools import chain
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The input of a recovery's child process, and the redaction of record values in recovery jobs."""
 
-from __future__ import annotations
-
 import msgspec
 
 from quiesce.v1.jobs_pb2 import Job

@@ -1,7 +1,5 @@
 """Runs each recovery attempt or dry run in a child process, with limits on its memory and running time."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

@@ -8,8 +8,6 @@ of a partial recovery can still arrive, but it is conditional on the record vers
 docs/decisions/0170.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Sequence
 

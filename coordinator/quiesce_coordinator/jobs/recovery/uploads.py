@@ -3,8 +3,6 @@
 A file and its passphrase exist only on the coordinator that received them, so they do not survive a takeover.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import secrets

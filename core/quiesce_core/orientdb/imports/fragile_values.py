@@ -3,8 +3,6 @@
 A dry run counts them, so that users can check an export before importing it into OrientDB.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterable, Iterator

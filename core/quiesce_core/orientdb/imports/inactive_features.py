@@ -1,7 +1,5 @@
 """Notes for the import report about OrientDB features that Quiesce preserves and re-exports, but does not run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from quiesce.errors import QuiesceError

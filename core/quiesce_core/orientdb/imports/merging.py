@@ -5,8 +5,6 @@ new classes, properties and indexes. Clients therefore never see a partial merge
 hidden record clusters behind.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 

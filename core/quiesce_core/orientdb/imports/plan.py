@@ -6,8 +6,6 @@ The targets of dangling links are reserved, so that such a link never points to 
 A "preserved section" is a part of the file that Quiesce stores only so that it can export it again.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field

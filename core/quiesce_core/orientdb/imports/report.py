@@ -1,7 +1,5 @@
 """The progress of an import, and its final report."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 

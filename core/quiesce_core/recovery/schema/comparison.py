@@ -4,8 +4,6 @@ Reusing old record ids is safe only if both schemas belong to the same database.
 record clusters can be recreated under their old ids, because the cluster never assigns a position twice.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from quiesce.records.schema import Schema

@@ -10,8 +10,6 @@ definitions:
 An item that cannot be reverted is a *conflict*, and stays as it is. Whatever depends on it then becomes a conflict too.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple

@@ -7,8 +7,6 @@ removes a constraint, and restores the old constraint only after the records. So
 with an item only if it has reached the old value.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ was planned. After every step, whether it succeeded or not, the undo reads the d
 change or a lost response therefore needs no special handling. See docs/decisions/0126.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import math

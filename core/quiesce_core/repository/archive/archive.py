@@ -11,8 +11,6 @@ coverage.py computes what an archive covers, search.py finds statements and reco
 maintenance/archive_upkeep.py repairs, copies and prunes it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 from bisect import bisect_left

@@ -7,8 +7,6 @@ The *secrets*, the hashes of users' credentials, follow the frame. An unencrypte
 place, so that every copy of a file has the same header and the same size.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from collections import Counter

@@ -6,8 +6,6 @@ forwards and back again, the timestamps stay frozen until the clocks catch up.
 All times are Unix milliseconds, and intervals include both endpoints. See docs/formats/archive.md, "Clocks".
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec

@@ -7,8 +7,6 @@ A month of steady writes produces 1,300 groups, and a coordinator needs the cove
 therefore caches the headers that it has read. Groups that it found complete are listed again only in rotation.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections import Counter, deque

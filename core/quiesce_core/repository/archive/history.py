@@ -4,8 +4,6 @@ The timeline of a replaced primary is included only up to the takeover, because 
 writes. Positions from different timelines are not comparable, so a `HistoryPosition` includes the timeline.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace

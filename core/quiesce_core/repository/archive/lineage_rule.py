@@ -10,8 +10,6 @@ docs/formats/archive.md, "Terms"). The same time can therefore occur in several 
 The status uses the same rule, so it never offers a time that belongs to a replaced cluster. See docs/decisions/0193.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Iterator, Sequence

@@ -5,8 +5,6 @@ the same object, so at most one succeeds. The repository is not trusted, so a pr
 valid signature. lineage_rule.py decides what a marker means for a restore. See docs/formats/archive.md.
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import Annotated
 

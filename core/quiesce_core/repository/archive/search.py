@@ -5,8 +5,6 @@ other statements. Searches for statements scan backwards from the newest change.
 of a group instead of its change files, which saves most requests: see coverage.py.
 """
 
-from __future__ import annotations
-
 import heapq
 import struct
 from collections import Counter, OrderedDict

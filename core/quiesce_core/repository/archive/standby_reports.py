@@ -4,8 +4,6 @@ Reports are used only for monitoring and for the check before a demotion. No res
 they are not signed. See docs/formats/archive.md.
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import Annotated
 

@@ -5,8 +5,6 @@ The status, metrics, recovery targets, copies and retention all use this one res
 docs/formats/archive.md defines the terms, with a picture, and specifies the window. All times are Unix milliseconds.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterator, Sequence

@@ -7,8 +7,6 @@ Encryption is deterministic: the salt, and with it the object's key, is derived 
 result packs are still deduplicated, and a nonce is never reused with the same key for different content.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field

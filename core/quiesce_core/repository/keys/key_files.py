@@ -4,8 +4,6 @@ A key file either contains one key per line, or is a recovery kit. A key is a ge
 groups of Base32) or a passphrase. All key files are read here, so a kit is accepted wherever a key is.
 """
 
-from __future__ import annotations
-
 import codecs
 import os
 import re

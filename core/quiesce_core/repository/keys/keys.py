@@ -5,8 +5,6 @@ an object under `keys/` that contains an encrypted copy of the master keys. User
 removed without rewriting any snapshot. A rotation appends a new master key and replaces all slots.
 """
 
-from __future__ import annotations
-
 import base64
 import os
 import secrets

@@ -4,8 +4,6 @@ A recovery kit is one secret file with the addresses and keys of a cluster's rep
 authority. This module does no I/O: key_files.py reads kits, and recovery_kit.py writes them.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import re

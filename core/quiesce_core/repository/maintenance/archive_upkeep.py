@@ -4,8 +4,6 @@ Pruning deletes whole groups of change files. A start marker records the first g
 pruned files are not mistaken for lost ones. See docs/formats/archive.md.
 """
 
-from __future__ import annotations
-
 import contextlib
 from bisect import bisect_left
 from collections.abc import Callable, Collection, Iterable, Iterator

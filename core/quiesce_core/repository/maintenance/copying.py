@@ -4,8 +4,6 @@ Each repository keeps its own keys, so objects are decrypted when they are read,
 The user table is never copied to an unencrypted target.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

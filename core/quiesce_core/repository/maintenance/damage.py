@@ -10,8 +10,6 @@ their content digest, so a replacement can safely come from anywhere: from anoth
 other packs.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

@@ -15,8 +15,6 @@ A collector may crash or be suspended at any point, and several may run concurre
 explains why this is safe.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass

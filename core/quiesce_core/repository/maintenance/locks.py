@@ -8,8 +8,6 @@ An intruder can hide a locked version behind a newer version or a delete marker.
 id, and only on a version with the original content.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from datetime import timedelta

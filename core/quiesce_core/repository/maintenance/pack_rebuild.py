@@ -5,8 +5,6 @@ stored in a different form there, in full instead of as a delta or vice versa, i
 The rebuilt pack is used only if its digest matches the name of the original.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

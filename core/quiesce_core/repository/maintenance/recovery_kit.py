@@ -8,8 +8,6 @@ Writing a kit also stores a receipt in each repository. The receipt contains no 
 detect that the kit is outdated.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 from collections.abc import Iterable, Sequence

@@ -4,8 +4,6 @@ Each drill result is stored as a drill record in the snapshot's repository. A sn
 drill succeeded. Format: docs/formats/repository.md.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime

@@ -7,8 +7,6 @@ A link change is a difference to the previous body of a vertex, which may be in 
 therefore only accumulated at first, and applied when the vertex is read.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

@@ -12,8 +12,6 @@ Callers choose how much is read with a `Depth`:
 maintenance/damage.py records and repairs the damage that a check finds.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 from collections import defaultdict

@@ -4,8 +4,6 @@
 command resolves it once, and uses the result for its confirmation, its job and every retry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 

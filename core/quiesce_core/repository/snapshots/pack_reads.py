@@ -8,8 +8,6 @@ time, so memory use does not depend on the size or age of the snapshot.
 A segment that is stored as a delta needs two frames: the base and the difference. `PackFetcher` combines them.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent.futures import Future

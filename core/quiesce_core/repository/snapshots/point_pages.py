@@ -4,8 +4,6 @@
 workers of a restore merge pages with the same code as all other readers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import count, islice
 

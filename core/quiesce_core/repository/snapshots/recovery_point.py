@@ -10,8 +10,6 @@ small query would then have to build a complete store. A restore needs no such c
 `list_record_pages` as they load them, and `complete_rows` verifies the result.
 """
 
-from __future__ import annotations
-
 import struct
 import threading
 from bisect import bisect_left, bisect_right

@@ -4,8 +4,6 @@ This is the first step of point-in-time recovery, and reads none of the snapshot
 merges the collected changes into the pages that its callers read.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The preflight checks of a restore, which also serve as its dry run. They change nothing, and read no record pages."""
 
-from __future__ import annotations
-
 from quiesce.errors import DamagedObject, InvalidRequest
 from quiesce.internal.v1.peer_pb2 import Account
 from quiesce.records.changes import ChangePosition

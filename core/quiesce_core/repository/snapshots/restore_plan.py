@@ -4,8 +4,6 @@ Every restore is planned here, whether a command writes local directories or a c
 decision is made once for all nodes, because the replicas must be identical. Planning changes nothing.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ Internally, the file is a repository with a single snapshot. `save_snapshot_file
 opens it as a RecoveryPoint. It has its own keys, and never contains users, policies or repository addresses.
 """
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path

@@ -7,8 +7,6 @@ A repository may contain several timelines (docs/formats/archive.md, "Terms"), a
 of them are searched. An ambiguous target is an error, never a guess.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing

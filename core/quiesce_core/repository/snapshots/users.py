@@ -4,8 +4,6 @@ It is stored only in encrypted repositories, and as a separate object, so that t
 manifest, message or log. Format: docs/formats/snapshot.md, "User table".
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from google.protobuf.message import DecodeError

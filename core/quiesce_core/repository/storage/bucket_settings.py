@@ -7,8 +7,6 @@ the AWS CLI. For Azure and Google, the settings only identify the credentials, a
 Messages must never contain secrets, so a library's error message is shown only if it is known to be safe.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import ipaddress

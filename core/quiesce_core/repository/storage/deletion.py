@@ -3,8 +3,6 @@
 One immutable file, or one object under a legal hold, must not prevent all other space from being freed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Iterator

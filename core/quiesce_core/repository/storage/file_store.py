@@ -4,8 +4,6 @@ The objects are stored back to back, followed by a directory that lists them. Th
 one pass, and a reader to fetch only the ranges that it needs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import stat

@@ -4,8 +4,6 @@ The format file, `format.json`, identifies a location as a repository. It record
 encryption, object lock and compression settings. Format: docs/formats/repository.md.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from pathlib import Path

@@ -40,8 +40,6 @@ deadline, the guard is a context variable, because many callers share an open re
 `start_in_thread` pass both on.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import logging

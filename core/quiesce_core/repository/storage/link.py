@@ -9,8 +9,6 @@ All stores in a process share one `Link` per repository. It answers two question
   to guess from the time since it last made progress.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import threading

@@ -5,8 +5,6 @@ The format file records the protection, but an attacker with write access to the
 protection that the cluster has recorded.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 from pathlib import Path

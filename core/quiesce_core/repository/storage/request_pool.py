@@ -1,7 +1,5 @@
 """Runs repository requests in parallel to hide their latency, which is about 30 ms for even the smallest object."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

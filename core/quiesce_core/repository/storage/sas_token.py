@@ -3,8 +3,6 @@
 This module must not import the bucket libraries, because every daemon uses it to report the expiry in its status.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from datetime import UTC, datetime

@@ -7,8 +7,6 @@ bucket.py and `FileStore` in file_store.py.
 This module also defines how objects are named. Format: docs/formats/repository.md.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno

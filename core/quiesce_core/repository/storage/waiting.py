@@ -5,8 +5,6 @@ hangs (`wait_for_repositories`). There is no overall timeout, because a bucket r
 link. Only callers that can continue without the repository add `limit_repository_wait`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -4,8 +4,6 @@ Every field that is set is included by default, so new methods and fields are au
 always omitted, because they carry records.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any
 

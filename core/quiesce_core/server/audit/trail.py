@@ -7,8 +7,6 @@ Calls never wait for their entry to be stored, or a cluster without a leader cou
 a result, if a daemon is killed, its last entries may exist only in its local log.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

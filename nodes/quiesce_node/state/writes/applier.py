@@ -7,8 +7,6 @@ A `plan` is the compiled form of a class: its constraints, its indexes, and `rea
 that they need from a body. `read_fields` is None if no fields are needed.
 """
 
-from __future__ import annotations
-
 import operator
 from collections import Counter
 from collections.abc import Mapping, Sequence

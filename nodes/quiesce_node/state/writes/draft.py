@@ -1,7 +1,5 @@
 """The bookkeeping shared by all record changes: work budget, constraints, indexes, versions and page stamps."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -10,8 +10,6 @@ Record ids stay packed as `ENTRY_RID` bytes in this module, because a bulk load 
 See docs/decisions/0198-the-node-links-edges.md.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterator

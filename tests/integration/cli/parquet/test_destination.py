@@ -1,7 +1,5 @@
 """An unfinished export never looks complete, even to a reader that only lists `*.parquet`."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import itertools

@@ -1,7 +1,5 @@
 """Certificates are valid for the hosts of their daemons, so that a standard gRPC client needs no name override."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """The CLI framework: command lookup, exit codes for errors, and options that are accepted at any position."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

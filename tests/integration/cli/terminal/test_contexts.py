@@ -1,7 +1,5 @@
 """Contexts: which addresses and credentials a command uses, and how an invalid contexts file is handled."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

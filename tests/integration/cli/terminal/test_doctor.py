@@ -1,7 +1,5 @@
 """quiesce doctor: each check detects its problem and suggests a remedy."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """The process ends with the exit code of its command, after all output and cleanup."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Import, export and diff-exports, including the output lines that imitate OrientDB's console."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import io

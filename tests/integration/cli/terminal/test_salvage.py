@@ -1,7 +1,5 @@
 """`quiesce nodes salvage`: its output, confirmation prompt and safety checks."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Unauthenticated callers and password guessing. tests/e2e/security/test_web_attacks.py uses a real cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

@@ -1,7 +1,5 @@
 """One limit for the memory of a statement, whatever allocates it."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 

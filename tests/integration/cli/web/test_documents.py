@@ -1,7 +1,5 @@
 """The operations of a batch on records."""
 
-from __future__ import annotations
-
 import msgspec
 
 from quiesce.client import AsyncClient

@@ -1,7 +1,5 @@
 """No request causes a traceback. tests/e2e/security/test_web_attacks.py sends many more to a real cluster."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Who gets a login link, and what it is worth. tests/e2e/monitoring/test_page_login_link.py uses a real cluster."""
 
-from __future__ import annotations
-
 import io
 import re
 from dataclasses import dataclass, field

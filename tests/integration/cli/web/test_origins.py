@@ -1,7 +1,5 @@
 """The public URL of `quiesce web`. tests/e2e/clients/test_web_behind_proxy.py uses nginx and a browser."""
 
-from __future__ import annotations
-
 import pytest
 from structlog.testing import capture_logs
 

@@ -1,7 +1,5 @@
 """The rows of `quiesce.v1.Query`, and the parameters that its callers send."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """Requests that `quiesce web` refuses, its log-in and its sessions."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Small requests that share a call."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

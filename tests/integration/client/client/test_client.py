@@ -1,7 +1,5 @@
 """The client routes and retries requests around faulty nodes, and never applies a write twice."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Errors and uploads of the clients for a coordinator."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 from pathlib import Path

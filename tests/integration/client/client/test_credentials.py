@@ -1,7 +1,5 @@
 """Per-client credentials: what each client trusts and presents, and what it refuses to send without TLS."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import inspect

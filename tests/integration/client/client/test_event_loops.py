@@ -1,7 +1,5 @@
 """Asynchronous clients and their handles in more than one event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 

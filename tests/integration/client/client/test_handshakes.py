@@ -1,7 +1,5 @@
 """The errors for a server that accepts the connection, but fails the handshake of TLS or HTTP/2."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

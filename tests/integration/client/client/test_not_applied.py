@@ -1,7 +1,5 @@
 """A change that was applied is never reported as `NotApplied`, even if later requests are rejected."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

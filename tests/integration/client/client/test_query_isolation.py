@@ -3,8 +3,6 @@
 The client and the service for records are real. Only the log is missing.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Which addresses a client uses when those that the servers advertise are not the ones that it can reach."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """A client with the addresses of several clusters: which one it chooses, and how failover affects its calls."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from itertools import permutations

@@ -1,7 +1,5 @@
 """Queries when nodes fail or callers give up: they start again, or say why they cannot, and leave no view open."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

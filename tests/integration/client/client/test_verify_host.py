@@ -1,7 +1,5 @@
 """Where `verify_host` comes from, which authorities it trusts, and which servers get a saved token."""
 
-from __future__ import annotations
-
 import json
 import ssl
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Statements and transactions keep both ends of each edge, and edges at one vertex do not conflict."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 from typing import Any

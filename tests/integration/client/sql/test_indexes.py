@@ -3,8 +3,6 @@
 `EXHAUSTIVE=1` generates far more statements. `SEED=7` gives others.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """Lookups run on the event loop, share calls and use cached plans, but return the same rows as any other query."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator

@@ -1,7 +1,5 @@
 """The values of parameters are never parsed as SQL."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from datetime import UTC, datetime
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """The steps in which the coordinator uses a bucket outlast an outage that is longer than their timeouts."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator

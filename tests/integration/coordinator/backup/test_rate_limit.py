@@ -1,7 +1,5 @@
 """The rate limit of a backup, on an in-process cluster."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from quiesce.v1.backup_job_pb2 import CreateBackupRequest

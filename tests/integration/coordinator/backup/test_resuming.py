@@ -1,7 +1,5 @@
 """If the coordinator of a job dies, is suspended or is stopped, another coordinator took over the job."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The Backups service with its client, on the cluster in one process and a real repository."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import weakref

@@ -1,7 +1,5 @@
 """A step of a backup that grows with the data fails only for lack of progress."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections.abc import Callable

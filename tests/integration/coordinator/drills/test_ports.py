@@ -1,7 +1,5 @@
 """The ports of the temporary node of a restore drill."""
 
-from __future__ import annotations
-
 import socket
 
 from quiesce_core.daemon.ports import find_free_port

@@ -1,7 +1,5 @@
 """Heartbeats of policies, to a real HTTP server."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager

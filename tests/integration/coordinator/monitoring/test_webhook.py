@@ -1,7 +1,5 @@
 """Two coordinators report conditions to a real HTTP server, by a clock that the test moves."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Imports and exports in the coordinator: the bounds of the spool, and options that arrive as they were given."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The cluster remembers the protection of its repositories. Each call of `start` is a restart or a failover."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

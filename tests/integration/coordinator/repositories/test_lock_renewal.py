@@ -1,7 +1,5 @@
 """Locks last as long as a snapshot is kept. The coordinator's clock moves ahead, and MinIO shows the locks."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from pathlib import Path

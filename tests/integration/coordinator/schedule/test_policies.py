@@ -1,7 +1,5 @@
 """Backup policies and their client, on an in-process cluster with a fake clock."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import replace

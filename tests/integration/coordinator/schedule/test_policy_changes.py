@@ -1,7 +1,5 @@
 """Applying policies, and the confirmation of changes that give up backups, on an in-process cluster."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from datetime import timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Backups that callers request beside each other and beside a schedule, on an in-process cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

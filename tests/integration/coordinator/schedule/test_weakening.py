@@ -1,7 +1,5 @@
 """P30: a change that lets a later restore reach less needs a confirmation, and is reported however it was made."""
 
-from __future__ import annotations
-
 import copy
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """The coordinator serves exactly what a repository has, in bounded parts, and only to those who may read it."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import shutil

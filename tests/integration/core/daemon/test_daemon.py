@@ -1,7 +1,5 @@
 """The process of a daemon: its exit code is final, and memory that was freed goes back to the system."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

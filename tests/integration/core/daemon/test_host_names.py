@@ -1,7 +1,5 @@
 """Slow or failing DNS lookups delay only the first connection to a host, and occupy one thread for each name."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

@@ -1,7 +1,5 @@
 """The process pool reports failed tasks and processes, and leaves no process behind."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Selection, layout and security of exports: files that can be imported by themselves, for each engine."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """An export reproduces the imported data in OrientDB's format, and a comparison finds any difference."""
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import json

@@ -1,7 +1,5 @@
 """An import loads either the entire file or nothing. These tests use the in-process cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gzip

@@ -1,7 +1,5 @@
 """An import into an existing database: all records become visible at the same time, or none."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Undos and recoveries of a database that is in use: conflicts, contention, interruptions and scripts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """The recovery of a whole database, from real snapshots into a real replicated state."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 from unittest import mock

@@ -1,7 +1,5 @@
 """Every reader of the change log rebuilds a vertex exactly from its link changes."""
 
-from __future__ import annotations
-
 import pickle
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The recovery of a part, on the real state machine: each kind of accident, and each reason to refuse."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The guarantees of partial recovery, for random graph histories and random selections."""
 
-from __future__ import annotations
-
 import contextlib
 import tempfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A name after `since` or `until` stands for an exact position, in the history as in an undo."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """The undo of schema changes, and `since` with a name: what the generated migrations do not reach."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import permutations
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The undo and the history, on the real state machine and a real archive: what `make test-undos` does not reach."""
 
-from __future__ import annotations
-
 from decimal import Decimal
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Which statements the history and the undo see: across a promotion, and if a selected time contains undos."""
 
-from __future__ import annotations
-
 import pytest
 
 from quiesce.errors import ArchiveGap, SchemaChangeNotUndone, UndoConflict, UndoInSelection, UnknownStatement

@@ -1,7 +1,5 @@
 """The archive of change files: writers, readers, the coverage, and searches."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from pathlib import Path

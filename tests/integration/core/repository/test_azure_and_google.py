@@ -1,7 +1,5 @@
 """What is different in Azure and Google Cloud: credentials, locks and the archive tier."""
 
-from __future__ import annotations
-
 import json
 import os
 import traceback

@@ -1,7 +1,5 @@
 """Repositories in buckets, under the faults that object stores have."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from datetime import timedelta

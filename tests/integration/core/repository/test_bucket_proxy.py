@@ -1,7 +1,5 @@
 """The answers that nginx gives itself when it stands in front of a bucket."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Credentials, endpoints, proxies and certificates of buckets. Each rule is tried with both S3 libraries."""
 
-from __future__ import annotations
-
 import ipaddress
 import json
 import logging

@@ -1,7 +1,5 @@
 """Snapshot copies saturate the link, resume after interruptions, and continue past a rejected object."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Damaged or hostile repositories: each reader gets an error that names the object, and never hangs."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

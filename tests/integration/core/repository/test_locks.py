@@ -1,7 +1,5 @@
 """Repositories with locks, and an attacker who has all rights of the writers."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable
 from pathlib import Path

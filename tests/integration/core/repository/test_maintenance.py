@@ -1,7 +1,5 @@
 """Checks and copies of whole repositories."""
 
-from __future__ import annotations
-
 import re
 from functools import partial
 from pathlib import Path

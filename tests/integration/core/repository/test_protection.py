@@ -1,7 +1,5 @@
 """No command uses or creates a repository with less protection than the operator has configured."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Quirks of real object stores: virtual-hosted addresses, keys left by other tools, and SAS tokens that expire."""
 
-from __future__ import annotations
-
 import http.client
 import os
 from collections.abc import Iterator, Mapping

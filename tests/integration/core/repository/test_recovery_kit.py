@@ -1,7 +1,5 @@
 """The recovery kit opens its repositories even if their key objects are lost, and the doctor detects an old kit."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -4,8 +4,6 @@ Every listed snapshot stays intact, pinned snapshots and the last snapshot of ea
 is eventually removed.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 

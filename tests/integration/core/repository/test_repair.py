@@ -1,7 +1,5 @@
 """Repairs of repositories, and what the next backup does with a damaged pack."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

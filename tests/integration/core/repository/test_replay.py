@@ -1,7 +1,5 @@
 """A snapshot and its archived changes give the state of the store at each position."""
 
-from __future__ import annotations
-
 import errno
 import io
 import socket

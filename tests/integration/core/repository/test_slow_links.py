@@ -1,7 +1,5 @@
 """Requests to a real bucket over a slow, throttled or interrupted link. The timeouts are scaled down."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

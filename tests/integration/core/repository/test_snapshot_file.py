@@ -1,7 +1,5 @@
 """A snapshot as one file: what it contains, and that no change of it goes unnoticed."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """The contract that every object store must satisfy: a directory, MinIO, Azurite and fake-gcs-server."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Callable, Iterator

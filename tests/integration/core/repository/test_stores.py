@@ -1,7 +1,5 @@
 """How a directory implements the contract in test_store_contract.py."""
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

@@ -1,7 +1,5 @@
 """A hundred snapshots of a changing store on two sites, with random retention, copies, damage and repairs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 

@@ -1,7 +1,5 @@
 """An undeletable object does not stop maintenance, and repeated attempts do not accumulate markers."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from pathlib import Path

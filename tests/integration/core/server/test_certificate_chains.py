@@ -1,7 +1,5 @@
 """Presents chains from `openssl` to the TLS of both ports, to the token check and to `doctor`, which must all agree."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

@@ -1,7 +1,5 @@
 """Certificates and authorities are replaced while daemons and clients run."""
 
-from __future__ import annotations
-
 import shutil
 import ssl
 from datetime import UTC, datetime, timedelta

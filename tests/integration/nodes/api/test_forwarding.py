@@ -1,7 +1,5 @@
 """What a follower does while its leader fails or changes. All calls use sockets, but the test decides who leads."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """Calls whose token is revoked while they wait inside a node. Their user has a second token, which stays valid."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass

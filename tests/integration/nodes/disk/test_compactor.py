@@ -1,7 +1,5 @@
 """Dropped data frees its space, compactions stay within the free space, and a node starts on a full disk."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

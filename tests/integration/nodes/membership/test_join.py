@@ -1,7 +1,5 @@
 """Joining a cluster: when the member list allows a new node to start, and what the node writes to disk."""
 
-from __future__ import annotations
-
 import asyncio
 
 import grpc.aio

@@ -1,7 +1,5 @@
 """Restoring user changes from the archive, including changes that passed through an unencrypted repository."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The findings of `quiesce nodes check`, and that it changes no byte of the directory."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """The restore's download cache returns the repository's bytes, and is evicted when the store needs the space."""
 
-from __future__ import annotations
-
 import os
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Restores into real stores."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

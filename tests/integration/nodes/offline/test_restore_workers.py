@@ -1,7 +1,5 @@
 """Restores in worker processes. The limits are so low that even a few pages are split into many tasks."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import signal

@@ -1,7 +1,5 @@
 """A restored store behaves like the store that was backed up, whatever its history was."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.nodes.original_and_restored import HISTORY_SETTINGS, OriginalAndRestored

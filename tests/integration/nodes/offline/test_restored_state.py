@@ -1,7 +1,5 @@
 """State other than records: which parts a snapshot contains, and which parts a restore excludes."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Users in snapshots: where they are stored, where they never go, and how they come back."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Salvage: the new cluster has everything in the log of the survivor, whose own directory does not change."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 raft-rs ends the process in a panic, so the random messages go to cores in a process of their own.
 """
 
-from __future__ import annotations
-
 import random
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Calls between nodes: frames, refusals, and callers that are not nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator, Callable

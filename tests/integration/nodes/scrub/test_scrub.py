@@ -1,7 +1,5 @@
 """The scrub finds what `quiesce nodes check` finds, in steps, while the store changes, and across restarts."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import resource

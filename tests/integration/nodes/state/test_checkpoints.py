@@ -1,7 +1,5 @@
 """Which thread does the work of a checkpoint, and what the sender of a state transfer makes of one."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from dataclasses import replace

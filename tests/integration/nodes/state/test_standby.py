@@ -1,7 +1,5 @@
 """A standby's store equals its primary's, or stops before the change that differs. No daemon runs."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The store itself: pinned views, damage that is noticed, and the ways in and out: checkpoint, reader, loader."""
 
-from __future__ import annotations
-
 import os
 import random
 import re

@@ -1,7 +1,5 @@
 """The next attempt of a backup reuses the packs of the earlier ones, and collectors leave them alone."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

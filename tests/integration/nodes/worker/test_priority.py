@@ -1,7 +1,5 @@
 """A worker runs at full speed on a drained node, and limits itself on a node that serves clients."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

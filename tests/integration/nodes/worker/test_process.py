@@ -1,7 +1,5 @@
 """The worker as the daemon runs it: a process of its own, on a checkpoint of a real store."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

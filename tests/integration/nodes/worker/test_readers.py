@@ -1,7 +1,5 @@
 """A backup with several threads writes the same snapshot as a backup with one."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 

@@ -1,7 +1,5 @@
 """The table reader returns what RocksDB returns, or leaves the page to RocksDB. Nothing has to trust it."""
 
-from __future__ import annotations
-
 import itertools
 import tempfile
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Faults of the bucket and of the archiver. Clients must not notice them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """The base class of faults."""
 
-from __future__ import annotations
-
 from random import Random
 
 from tests.robustness.chaos.fault_context import FaultContext

@@ -1,7 +1,5 @@
 """Changes of the membership under load and during other faults."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from random import Random

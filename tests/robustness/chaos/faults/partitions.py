@@ -1,7 +1,5 @@
 """Faults of the network. Lost packets cause no error."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

@@ -1,7 +1,5 @@
 """Faults of processes."""
 
-from __future__ import annotations
-
 from random import Random
 
 from quiesce.errors import QuiesceError

@@ -1,7 +1,5 @@
 """The schedule of faults, determined by a seed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from random import Random

@@ -1,7 +1,5 @@
 """Damage in the store of one node. The node must repair itself while the next faults go on."""
 
-from __future__ import annotations
-
 import contextlib
 from random import Random
 

@@ -3,8 +3,6 @@
 So the records in a consistent view determine the correct balance of every account.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """The keys in use. Each key is a record that is used for a while, checked, and replaced by a new one."""
 
-from __future__ import annotations
-
 from random import Random
 
 from quiesce import AsyncClient

@@ -1,7 +1,5 @@
 """A bank as a graph: each payment changes two accounts and creates an edge between them, in one SQL transaction."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ Any command may fail. The workload has no model: it gives the archive and the st
 unfinished ones, and their checks compare the results.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shlex

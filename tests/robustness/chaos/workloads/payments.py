@@ -1,7 +1,5 @@
 """Clients that move money by SQL transactions, a reader, and backups whose snapshots are restored and checked."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

@@ -1,7 +1,5 @@
 """Registers: each key is one record. Clients read it, write it, and update it only if it has an expected version."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine, Iterator
 from random import Random

@@ -1,7 +1,5 @@
 """Clients that transfer money between accounts, and auditors that read all records of a bank at once."""
 
-from __future__ import annotations
-
 from collections.abc import Coroutine, Iterator, Sequence
 from random import Random
 from typing import Any

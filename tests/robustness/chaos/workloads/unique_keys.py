@@ -1,7 +1,5 @@
 """Numbers in a unique index. Clients compete to insert the same number, look it up, and delete it."""
 
-from __future__ import annotations
-
 from collections.abc import Coroutine, Iterator
 from functools import partial
 from random import Random

@@ -1,7 +1,5 @@
 """Which records go into which directories, columns and files."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

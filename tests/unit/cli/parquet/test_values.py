@@ -1,7 +1,5 @@
 """A value of a record is in its column, or in the JSON of its row. It is never changed, and never lost."""
 
-from __future__ import annotations
-
 import base64
 import json
 import math

@@ -1,7 +1,5 @@
 """Messages of the protocol in their JSON form."""
 
-from __future__ import annotations
-
 import io
 import json
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """A restic, kubectl or etcdctl command line never runs, and gets a hint that suggests a valid command or option."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import click

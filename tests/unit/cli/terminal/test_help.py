@@ -1,7 +1,5 @@
 """Every command's --help fits 80 columns and begins with an example that works."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 from pathlib import Path

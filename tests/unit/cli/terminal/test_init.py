@@ -1,7 +1,5 @@
 """`quiesce init`, and what a node without data does with its directory. The repositories are directories."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import shutil

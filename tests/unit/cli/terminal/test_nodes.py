@@ -1,7 +1,5 @@
 """What the user of `quiesce nodes` sees while a new node catches up, or fails to."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

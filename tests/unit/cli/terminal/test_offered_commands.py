@@ -3,8 +3,6 @@
 A page may name only a part of a command, so there only the names of commands and options are checked.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 import shlex

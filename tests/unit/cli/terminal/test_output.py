@@ -1,7 +1,5 @@
 """The output of commands: text, JSON and YAML."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

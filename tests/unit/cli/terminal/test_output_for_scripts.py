@@ -1,7 +1,5 @@
 """JSON and YAML of commands: scripts rely on these names, so a change of this file breaks scripts of users."""
 
-from __future__ import annotations
-
 import io
 import json
 from types import SimpleNamespace

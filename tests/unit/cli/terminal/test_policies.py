@@ -1,7 +1,5 @@
 """quiesce policies: how options become the fields of a policy, and how a policy is shown."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

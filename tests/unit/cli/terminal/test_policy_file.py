@@ -1,7 +1,5 @@
 """The YAML form of policies."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

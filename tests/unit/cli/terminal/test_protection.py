@@ -1,7 +1,5 @@
 """`quiesce policies update --wait` succeeds only when continuous backup protects new writes."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 

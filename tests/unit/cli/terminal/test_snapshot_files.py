@@ -1,7 +1,5 @@
 """`quiesce snapshots save` from a repository, and the commands that read its file, without any cluster."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`quiesce console --snapshot` and `quiesce snapshots diff` on a repository, without any cluster."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """quiesce support-bundle: no secrets, a bounded size, and a note for each missing part."""
 
-from __future__ import annotations
-
 import errno
 import tarfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """No option accepts a rate without a unit, or a period of retention in which `m` could mean months."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Tables and progress fit a terminal of 80 columns; `wide`, wider terminals and pipes show everything."""
 
-from __future__ import annotations
-
 import io
 import re
 from collections.abc import Sequence

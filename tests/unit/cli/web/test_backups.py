@@ -1,7 +1,5 @@
 """The backups in the status page."""
 
-from __future__ import annotations
-
 import shlex
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """The first lines of the status page, and its calendar."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from zoneinfo import ZoneInfo
 

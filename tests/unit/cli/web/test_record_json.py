@@ -1,7 +1,5 @@
 """Records as JSON: what clients get, and what they send back."""
 
-from __future__ import annotations
-
 from datetime import UTC, date, datetime
 from decimal import Decimal
 

@@ -1,7 +1,5 @@
 """The request rates of several nodes on one time axis."""
 
-from __future__ import annotations
-
 import pytest
 
 from quiesce.limits import REQUEST_RATE_S

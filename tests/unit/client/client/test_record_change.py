@@ -1,7 +1,5 @@
 """Database.change: its behavior under concurrent writes and lost responses."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """The timer on which concurrent attempts wait for their deadlines and probes."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 

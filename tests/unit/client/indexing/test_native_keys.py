@@ -1,7 +1,5 @@
 """The native code for the keys of many records, compared with `build_index_entries`."""
 
-from __future__ import annotations
-
 import itertools
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """Wrong arguments: the error names the argument and the value."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Documents are encoded as in OrientDB, and decode to their original values."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

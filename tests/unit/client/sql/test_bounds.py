@@ -1,7 +1,5 @@
 """Short statements that would need any amount of memory or stack. Each ends with a result or a typed error."""
 
-from __future__ import annotations
-
 import pytest
 
 from quiesce.errors import InvalidStatement, StatementTooLarge

@@ -1,7 +1,5 @@
 """Statements that change records, the graph and the schema on the cluster in one process."""
 
-from __future__ import annotations
-
 import cProfile
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """What INSERT and UPDATE store: paths, REMOVE, the types of properties, defaults, and the database's time zone."""
 
-from __future__ import annotations
-
 import uuid
 from datetime import UTC, date, datetime
 from decimal import Decimal

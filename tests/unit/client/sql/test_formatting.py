@@ -1,7 +1,5 @@
 """A formatted syntax tree parses back to the same tree, and conditions agree with a simple reference evaluator."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Queries decode only the fields and follow only the links that they need. That never changes their results."""
 
-from __future__ import annotations
-
 import json
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """SQL on a snapshot reads without indexes, and refuses every change."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Queries on the cluster in one process."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """LET, UNWIND, the collection functions and the metadata targets. `make test-interop` compares more with OrientDB."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import count
 from types import SimpleNamespace

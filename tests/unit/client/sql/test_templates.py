@@ -1,7 +1,5 @@
 """Statements that differ only in their literals share a template, which must not change what they mean."""
 
-from __future__ import annotations
-
 from itertools import product
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """UPSERT and RETURN of a change on the cluster in one process."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 from unittest.mock import Mock

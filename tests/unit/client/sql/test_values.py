@@ -1,7 +1,5 @@
 """Conversions and comparisons of all pairs of types, and the places where the answer of OrientDB is no guide."""
 
-from __future__ import annotations
-
 import cProfile
 import math
 from collections.abc import Callable, Iterator

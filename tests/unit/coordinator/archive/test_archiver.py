@@ -1,7 +1,5 @@
 """The archiver on a real repository, and the cluster in one process."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

@@ -1,7 +1,5 @@
 """A continuous policy swaps its first repository with a copy that lags. The archiver runs in the test's process."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

@@ -1,7 +1,5 @@
 """Snapshots that disappear from a repository: a real directory, and the cluster in one process."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from dataclasses import replace

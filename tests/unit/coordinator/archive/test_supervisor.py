@@ -1,7 +1,5 @@
 """The archiver as an item of the work queue. A queue of reports stands in for its process."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

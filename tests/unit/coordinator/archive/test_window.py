@@ -1,7 +1,5 @@
 """The recovery window raises an alarm for real losses only: not for other policies' snapshots, and not for stops."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

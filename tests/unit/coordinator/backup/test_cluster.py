@@ -1,7 +1,5 @@
 """Surveying a cluster's replicas, and restoring a snapshot to nodes that are waiting for it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Choosing the replica for a backup, and whether to drain it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -2,8 +2,6 @@
 coordinators that crash or pause while their requests are still in flight.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

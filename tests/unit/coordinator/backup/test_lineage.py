@@ -1,7 +1,5 @@
 """When a cluster may add snapshots to a repository, and whose snapshots its policies may delete."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from unittest import mock

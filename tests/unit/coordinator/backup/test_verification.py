@@ -1,7 +1,5 @@
 """Verification of replicas: which snapshot is published, and what the job reports."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence

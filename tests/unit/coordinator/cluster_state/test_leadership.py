@@ -1,7 +1,5 @@
 """Leader election and fencing among coordinators."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

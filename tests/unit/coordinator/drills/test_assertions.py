@@ -1,7 +1,5 @@
 """A drill assertion passes only if its query returns true, and a failure never reveals record values."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any

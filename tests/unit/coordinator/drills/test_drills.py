@@ -1,7 +1,5 @@
 """Restore drills with their client and policies, on an in-process cluster with a fake clock."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The steps of a drill: it always ends and cleans up, and it verifies only a snapshot that passed every step."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

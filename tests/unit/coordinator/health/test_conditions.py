@@ -1,7 +1,5 @@
 """Each kind of condition has a case that provokes it for real."""
 
-from __future__ import annotations
-
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_STANDBY, Replication
 from quiesce_coordinator.health.conditions import ConditionKind
 from quiesce_coordinator.health.standby_rules import check_standby

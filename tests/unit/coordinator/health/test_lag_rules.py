@@ -1,7 +1,5 @@
 """The conditions for nodes that lag, and for a cluster that cannot tolerate a failure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Which repository a cluster needs after a failover, and the remedy for a hole in a copy."""
 
-from __future__ import annotations
-
 import pytest
 
 from quiesce.errors import RepositoryStalled

@@ -1,7 +1,5 @@
 """The limits of the rules. tests/e2e/conditions/test_conditions.py shows each condition on a real cluster."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

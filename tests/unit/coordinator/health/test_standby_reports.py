@@ -1,7 +1,5 @@
 """What a primary concludes from the reports of its standbys: real directories, and a clock that the test moves."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

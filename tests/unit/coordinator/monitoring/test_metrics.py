@@ -1,7 +1,5 @@
 """The coordinator's metrics for policies and jobs."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from dataclasses import replace

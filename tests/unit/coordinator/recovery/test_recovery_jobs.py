@@ -1,7 +1,5 @@
 """Recovery jobs and their service, with attempts that the test directs. `make test-crashes` has real processes."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import itertools

@@ -1,7 +1,5 @@
 """A repository that hangs fails after its deadline, and delays no work on the others."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import threading

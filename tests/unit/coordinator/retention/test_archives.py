@@ -1,7 +1,5 @@
 """Retention and copies of a policy with continuous backup: real directories."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from pathlib import Path

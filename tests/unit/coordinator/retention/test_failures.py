@@ -1,7 +1,5 @@
 """Retention and garbage collection continue past an object that cannot be deleted, and raise an alarm."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Without the right `purge`, no sequence of calls deletes a pinned snapshot or the last one."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect

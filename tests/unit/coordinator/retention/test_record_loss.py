@@ -1,7 +1,5 @@
 """P30: after a sudden loss of records, retention keeps the last good snapshot until an operator accepts the loss."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Retention with its client: the cluster in one process, a real repository, a clock that the test moves."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -1,7 +1,5 @@
 """A coordinator reports the losses that its own retention rules do not explain, whatever is stored to excuse them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Schedules under a fake clock, including two-year comparisons with a reference implementation."""
 
-from __future__ import annotations
-
 import bisect
 import itertools
 import random

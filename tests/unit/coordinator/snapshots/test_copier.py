@@ -1,7 +1,5 @@
 """Copying a policy's snapshots to other repositories, with real directories and a fake clock."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """History and undo wait for the archive (neondatabase/neon#2579), and say what is wrong if it does not come."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from pathlib import Path

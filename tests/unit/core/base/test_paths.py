@@ -1,7 +1,5 @@
 """Addresses of directories and repositories."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

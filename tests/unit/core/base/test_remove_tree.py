@@ -1,7 +1,5 @@
 """A directory can be removed while another process adds a file to it, as a worker does to its checkpoint."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

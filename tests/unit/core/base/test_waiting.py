@@ -1,7 +1,5 @@
 """Retries, polls and background loops, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from itertools import pairwise

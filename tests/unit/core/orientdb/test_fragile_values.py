@@ -1,7 +1,5 @@
 """A dry run counts the values that OrientDB's own import changes, or at which it stops."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

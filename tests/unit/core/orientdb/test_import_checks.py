@@ -1,7 +1,5 @@
 """An import finds invalid records before any data is visible. It then either fails, or skips and lists them."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

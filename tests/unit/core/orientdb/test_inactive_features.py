@@ -1,7 +1,5 @@
 """An import reports the OrientDB features that have no effect in Quiesce, and keeps the database time zone."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

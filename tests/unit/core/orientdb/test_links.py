@@ -1,7 +1,5 @@
 """When record ids change, every link is remapped. The tests identify linked records by name instead of by id."""
 
-from __future__ import annotations
-
 import gzip
 import json
 from pathlib import Path

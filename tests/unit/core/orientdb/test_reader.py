@@ -1,7 +1,5 @@
 """The export reader, compared with a simple reference parser on generated, truncated and real files."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import os

@@ -1,7 +1,5 @@
 """Native record parsing and formatting agree with the Python fallback, and imports convert date strings."""
 
-from __future__ import annotations
-
 import json
 import random
 import re

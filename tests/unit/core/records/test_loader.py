@@ -1,7 +1,5 @@
 """The bulk loader against the leader's real pacer, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from random import Random

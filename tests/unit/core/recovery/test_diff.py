@@ -1,7 +1,5 @@
 """The streaming diff equals a naive one, which decodes both sides into memory."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Checks, repairs, copies, retention and keys, with the change files of an archive."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

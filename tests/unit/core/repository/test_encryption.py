@@ -1,7 +1,5 @@
 """Encrypted repositories: what an attacker with access to the storage can learn and change, and the keys."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable, Iterator

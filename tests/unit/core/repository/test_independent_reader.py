@@ -3,8 +3,6 @@
 If it has to change, the format has changed, and the pages in docs/formats must say so.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import struct

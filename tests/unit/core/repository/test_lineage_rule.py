@@ -1,7 +1,5 @@
 """Markers of earlier versions, invalid markers and copies. tests/robustness/backup_histories covers the rest."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

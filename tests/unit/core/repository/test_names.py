@@ -1,7 +1,5 @@
 """Which snapshot a label stands for, and which labels are allowed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -3,8 +3,6 @@
 points.py has the helpers that give a test a real repository with a snapshot of given documents.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 import os

@@ -1,7 +1,5 @@
 """Restore points in summaries, copies and pruned archives, and in the histories of several clusters."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

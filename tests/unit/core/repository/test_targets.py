@@ -1,7 +1,5 @@
 """What `--at` and `--before` mean: their syntax, the position in an archive, and the errors."""
 
-from __future__ import annotations
-
 import json
 import re
 import time

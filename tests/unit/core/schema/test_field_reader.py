@@ -1,7 +1,5 @@
 """Large lists and maps are not decoded for constraints. That must not change any result."""
 
-from __future__ import annotations
-
 import json
 from decimal import Decimal
 from typing import Any

@@ -1,7 +1,5 @@
 """Regular expressions follow Java's semantics, and match in linear time."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

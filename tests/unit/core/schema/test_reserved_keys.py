@@ -1,7 +1,5 @@
 """Nodes refuse documents with invalid reserved keys. Every reader accepts whatever a node of any version has stored."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Who may call what: rights of methods and roles, limits to databases, and the tokens that daemons sign."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import nullcontext, suppress

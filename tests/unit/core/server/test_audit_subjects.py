@@ -1,7 +1,5 @@
 """The audit log says what was done, and has no secrets and no records."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

@@ -1,7 +1,5 @@
 """A daemon buffers audit entries until the cluster has stored them."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Wrong passwords delay their own address, whatever the caller says about its clients."""
 
-from __future__ import annotations
-
 from asyncio import CancelledError
 from contextlib import suppress
 

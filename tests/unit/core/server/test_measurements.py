@@ -1,7 +1,5 @@
 """The reads and writes of clients that a node counts."""
 
-from __future__ import annotations
-
 import time
 
 from quiesce.limits import REQUEST_RATE_S

@@ -1,7 +1,5 @@
 """The calls of one connection take turns to read their requests."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

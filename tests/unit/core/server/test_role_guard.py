@@ -1,7 +1,5 @@
 """Which methods of the protocol each kind of cluster refuses."""
 
-from __future__ import annotations
-
 import contextlib
 from unittest.mock import AsyncMock
 

@@ -1,7 +1,5 @@
 """What `latest` means if a repository has snapshots of several clusters with the same name."""
 
-from __future__ import annotations
-
 import itertools
 import re
 

@@ -1,7 +1,5 @@
 """The native code for segments, compared with `dev/harness/reference_segments.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

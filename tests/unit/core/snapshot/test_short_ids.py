@@ -1,7 +1,5 @@
 """Which texts abbreviate a snapshot id."""
 
-from __future__ import annotations
-
 import pytest
 
 from quiesce.errors import AmbiguousId

@@ -1,7 +1,5 @@
 """Readers accept whatever a writer produces. A writer that cannot keep to their limits fails."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

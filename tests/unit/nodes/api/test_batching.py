@@ -1,7 +1,5 @@
 """Calls that carry several requests, and separate calls that are executed as one batch."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Sequence

@@ -1,7 +1,5 @@
 """The work of a read is bounded, ends with its call, and leaves threads and the event loop to other users."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import threading

@@ -1,7 +1,5 @@
 """Users in the replicated state, and the throttling of password guessing."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import threading

@@ -1,7 +1,5 @@
 """Views that clients hold: their reads see one state, and nothing stays open after the call that holds them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor

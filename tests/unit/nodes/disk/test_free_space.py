@@ -1,7 +1,5 @@
 """A node with a full disk hands over leadership and refuses writes. It serves reads unless it falls behind."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """What node 1 does about a slow disk, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The initial members of a new cluster meet, and agree on its id."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import random

@@ -1,7 +1,5 @@
 """Which nodes can be removed: the check on the leader, while nodes, members and the leader change."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """Damage in committed entries is skipped, and a node whose log was cut does not help to lose a write."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

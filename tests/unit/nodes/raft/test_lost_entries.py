@@ -1,7 +1,5 @@
 """Elections and replication after a disk has lost acknowledged entries. See section 5 of decision 0204."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -4,8 +4,6 @@ The main simulation compares every node with one history, so it cannot model a c
 allows the history to fork, and checks that no node serves, or stays on, a branch that the cluster has abandoned.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections import Counter

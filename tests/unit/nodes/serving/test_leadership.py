@@ -1,7 +1,5 @@
 """Which node gets leadership when node 1 steps down, stops, or is told to hand over."""
 
-from __future__ import annotations
-
 import pytest
 
 from quiesce.errors import ClusterDegraded, InvalidRequest, NodeCannotLead, NotLeader

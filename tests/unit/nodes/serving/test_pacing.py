@@ -1,7 +1,5 @@
 """The leader divides the applier's time fairly among users. These tests run in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import defaultdict

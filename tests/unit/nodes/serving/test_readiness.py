@@ -1,7 +1,5 @@
 """When a node leaves the rotation and returns, and when the leader reports that a member lags."""
 
-from __future__ import annotations
-
 import math
 import time
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The chains of the audit log in the replicated state."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

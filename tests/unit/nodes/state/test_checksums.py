@@ -1,7 +1,5 @@
 """Rolling checksums follow the records through every kind of change, and the log records diverged replicas."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path

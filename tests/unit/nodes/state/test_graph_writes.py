@@ -1,7 +1,5 @@
 """Ordinary writes keep a graph consistent: the node lists each edge in both of its vertices."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Generated writes to broken graphs end with a result or a typed error. A panic would stop every replica."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An import stores records unchanged."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The native editor of vertices changes only their links, however a client has spelled the JSON."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

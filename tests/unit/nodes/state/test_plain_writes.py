@@ -1,7 +1,5 @@
 """Writes that only create documents of one class are applied in native code. The Python code is the reference."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Records come back under their old ids, with versions that no client has seen."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path

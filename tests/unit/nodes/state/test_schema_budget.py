@@ -1,7 +1,5 @@
 """Schema changes and imports stay within the budget of a write: they are refused, or continue in steps."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The budget of work for a write, and the limit for the work of a user that is in the log."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """RocksDB's own logs: every flipped bit is detected, but truncation by a crash is not reported as damage."""
 
-from __future__ import annotations
-
 import random
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A store either opens with the same prefix of its writes in all column families, or is refused."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

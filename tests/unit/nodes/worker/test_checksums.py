@@ -1,7 +1,5 @@
 """A snapshot must match the rolling checksums of its store, whatever is wrong with its base or with the stamps."""
 
-from __future__ import annotations
-
 import contextlib
 import tempfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What the worker stores as a delta, and what that costs. The tests of repositories run over snapshots with deltas."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from random import Random

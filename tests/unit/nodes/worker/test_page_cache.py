@@ -3,8 +3,6 @@
 The kernel may evict a page at any time, also while memory is free. So no test expects an unlocked page to stay cached.
 """
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import os

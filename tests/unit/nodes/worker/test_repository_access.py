@@ -1,7 +1,5 @@
 """A node says whether it can write to a repository."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Packs are uploaded in parallel, with bounded memory."""
 
-from __future__ import annotations
-
 import os
 import threading
 from concurrent.futures import ThreadPoolExecutor

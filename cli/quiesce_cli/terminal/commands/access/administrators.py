@@ -1,7 +1,5 @@
 """Obtains the token of an administrator, which `quiesce up` or `quiesce restore` saves in a context."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """quiesce users audit: lists the entries of the audit log, and verifies its hash chains."""
 
-from __future__ import annotations
-
 import re
 from datetime import datetime
 from typing import Any

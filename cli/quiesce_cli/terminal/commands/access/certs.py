@@ -1,7 +1,5 @@
 """quiesce certs: a private certificate authority for the daemons of a cluster."""
 
-from __future__ import annotations
-
 import shlex
 from datetime import UTC, datetime
 from pathlib import Path

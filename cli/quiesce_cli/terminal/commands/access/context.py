@@ -1,7 +1,5 @@
 """quiesce context: saves a cluster's addresses and credentials under a name, so that users need not type them."""
 
-from __future__ import annotations
-
 from operator import itemgetter
 from pathlib import Path
 from typing import Any

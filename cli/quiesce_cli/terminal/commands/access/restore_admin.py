@@ -1,7 +1,5 @@
 """Gives the context of the operator who restored a cluster a user's token, so that it stops using the CA's key."""
 
-from __future__ import annotations
-
 import asyncio
 
 import click

@@ -1,7 +1,5 @@
 """quiesce users tokens: creates, lists and revokes the access tokens of applications and logins."""
 
-from __future__ import annotations
-
 import click
 
 from quiesce.client import Client

@@ -1,7 +1,5 @@
 """quiesce users: manages a cluster's users, roles and passwords, and logs in and out."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from typing import Any, TextIO

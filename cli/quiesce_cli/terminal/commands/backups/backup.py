@@ -1,7 +1,5 @@
 """quiesce backup: takes a snapshot, and shows its progress."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path

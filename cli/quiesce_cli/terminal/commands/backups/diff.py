@@ -1,7 +1,5 @@
 """quiesce snapshots diff: compares a database at a recovery point with another point, or with the live data."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from typing import Any
 

@@ -1,7 +1,5 @@
 """quiesce drill: runs a restore drill. `quiesce jobs` shows earlier drills."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 

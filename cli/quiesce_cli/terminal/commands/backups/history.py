@@ -1,7 +1,5 @@
 """quiesce history: lists the archived statements that changed a database, or the versions of one record."""
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 from datetime import datetime

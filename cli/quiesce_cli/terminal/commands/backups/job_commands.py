@@ -1,7 +1,5 @@
 """quiesce jobs: lists, follows and cancels backups, recoveries and restore drills."""
 
-from __future__ import annotations
-
 import contextlib
 
 import click

@@ -1,7 +1,5 @@
 """quiesce repository kit: writes and shows the recovery kit."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """quiesce policies: scheduled backups with their retention rules."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from datetime import tzinfo
 from functools import partial

@@ -4,8 +4,6 @@ Saving the policy only turns the change log on. A write can be restored once the
 write, and the archive contains both. A write that precedes the first snapshot can never be undone.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -5,8 +5,6 @@ run, whose result is called the plan, and asks the user to confirm it. `quiesce 
 functions that confirm and display recoveries.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack

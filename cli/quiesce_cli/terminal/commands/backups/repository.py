@@ -1,7 +1,5 @@
 """quiesce repository: creates and copies repositories, and manages their keys and protection."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

@@ -1,7 +1,5 @@
 """quiesce repository check and repair: find missing or damaged objects in a repository, and replace them."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from dataclasses import replace

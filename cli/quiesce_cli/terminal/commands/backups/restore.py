@@ -6,8 +6,6 @@ In both modes, `plan_restore` decides what is restored, and running the same com
 restore.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 from collections.abc import Callable, Iterable, Iterator

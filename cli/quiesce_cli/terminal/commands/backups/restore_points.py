@@ -1,7 +1,5 @@
 """quiesce restore-points: names the current log position in the archive, and lists such names."""
 
-from __future__ import annotations
-
 import shlex
 
 import click

@@ -1,7 +1,5 @@
 """quiesce snapshots: lists, pins and deletes snapshots, through the coordinator or directly in a repository."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 from dataclasses import dataclass, replace

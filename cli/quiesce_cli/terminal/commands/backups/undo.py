@@ -1,7 +1,5 @@
 """quiesce undo: reverts statements in the running cluster. An undo is a recovery job, so it reuses `recover.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """quiesce coordinator: runs the coordinator daemon, which is imported lazily to keep `--help` fast."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -1,7 +1,5 @@
 """quiesce health: queries a daemon's standard gRPC health service, for use in probes."""
 
-from __future__ import annotations
-
 import asyncio
 
 import click

@@ -7,8 +7,6 @@ The repositories are created first, because that step fails most often and canno
 marker file until all other files are durable, so the command can be rerun after any error, crash or power failure.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import shlex

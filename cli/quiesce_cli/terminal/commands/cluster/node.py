@@ -1,7 +1,5 @@
 """quiesce node: runs the node daemon, which is imported lazily to keep `--help` fast."""
 
-from __future__ import annotations
-
 import sys
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """quiesce nodes: lists and drains the nodes of a cluster, and changes its membership."""
 
-from __future__ import annotations
-
 import shlex
 import socket
 import time

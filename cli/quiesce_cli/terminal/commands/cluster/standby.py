@@ -1,7 +1,5 @@
 """quiesce standby: switchover and failover from a primary to its standby, which `restore --standby` creates."""
 
-from __future__ import annotations
-
 import shlex
 from functools import partial
 

@@ -1,7 +1,5 @@
 """quiesce databases: lists, creates, shows and drops the databases of a cluster."""
 
-from __future__ import annotations
-
 import click
 
 from quiesce.errors import DatabaseNotImporting

@@ -1,7 +1,5 @@
 """quiesce export: writes a database, from the running cluster or a backup, as OrientDB JSON or as Parquet."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Awaitable, Callable, Iterator

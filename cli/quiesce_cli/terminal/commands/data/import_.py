@@ -4,8 +4,6 @@ The import runs in this process, or on a coordinator with `--via-coordinator`. T
 progress messages, a progress bar, and a final report.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

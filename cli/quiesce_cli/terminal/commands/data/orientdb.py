@@ -1,7 +1,5 @@
 """quiesce databases diff-exports: compares export files without a cluster."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from pathlib import Path
 

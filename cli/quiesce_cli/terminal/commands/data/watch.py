@@ -1,7 +1,5 @@
 """quiesce databases watch: streams a database's changes as they are committed."""
 
-from __future__ import annotations
-
 import base64
 from typing import Any
 

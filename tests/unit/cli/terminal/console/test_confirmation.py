@@ -1,7 +1,5 @@
 """What the console asks before a statement destroys data."""
 
-from __future__ import annotations
-
 import io
 
 import click

@@ -1,7 +1,5 @@
 """CONNECT, CREATE DATABASE and DROP DATABASE: which cluster and database they are about, and what has no effect."""
 
-from __future__ import annotations
-
 import io
 from datetime import UTC, datetime
 from decimal import Decimal
