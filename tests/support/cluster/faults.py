@@ -3,6 +3,7 @@
 import asyncio
 import functools
 import inspect
+from annotationlib import Format, get_annotations
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Container
 from contextlib import aclosing
@@ -57,7 +58,7 @@ class Faults:
         for name, method in inspect.getmembers(type(client)):
             if name.startswith("_") or name == "close" or name in skipped or not inspect.isfunction(method):
                 continue
-            result_type = method.__annotations__["return"]
+            result_type = get_annotations(method, format=Format.STRING)["return"]
             if inspect.iscoroutinefunction(method):
                 wrapper: Any = self._call
             elif result_type.startswith(("AsyncIterator", "AsyncGenerator")):

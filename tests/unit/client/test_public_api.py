@@ -3,6 +3,7 @@
 import ast
 import inspect
 import re
+from annotationlib import Format
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -69,7 +70,8 @@ def test_errors_and_docstrings_do_not_refer_to_files_that_a_wheel_lacks() -> Non
 def test_returned_types_are_public() -> None:
     private_types = set()
     for function in FUNCTIONS.values():
-        for name in re.findall(r"(?<![\w.])[A-Z]\w+", str(inspect.signature(function).return_annotation)):
+        signature = inspect.signature(function, annotation_format=Format.STRING)
+        for name in re.findall(r"(?<![\w.])[A-Z]\w+", str(signature.return_annotation)):
             returned = function.__globals__.get(name)
             if inspect.isclass(returned) and returned.__module__.startswith(("quiesce.client", "quiesce.sql")):
                 private_types |= {name} - set(quiesce.__all__)

@@ -3,6 +3,7 @@
 import ast
 import asyncio
 import inspect
+from annotationlib import Format
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -230,8 +231,9 @@ def test_blocking_form_has_the_methods_and_arguments_of_the_async_one(blocking_c
     names = [name for name in dir(async_class) if not name.startswith("_") and callable(getattr(async_class, name))]
     for name in {*names, *(["__init__"] if async_class in CLIENT_CLASSES else [])} - {"aclose"}:
         method = getattr(blocking_class, name)
-        signature = inspect.signature(method)
-        async_parameters = str(inspect.signature(getattr(async_class, name)).parameters)
+        signature = inspect.signature(method, annotation_format=Format.STRING)
+        async_signature = inspect.signature(getattr(async_class, name), annotation_format=Format.STRING)
+        async_parameters = str(async_signature.parameters)
         expected = async_parameters.replace("[AsyncTransaction], Awaitable[Result]", "[Transaction], Result")
         assert str(signature.parameters) == expected, name
         assert not inspect.iscoroutinefunction(method), name

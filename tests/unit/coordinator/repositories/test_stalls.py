@@ -36,7 +36,7 @@ def mount(monkeypatch: pytest.MonkeyPatch) -> Iterator[HangingMount]:
 @pytest.mark.parametrize("operation", OPERATIONS)
 async def test_each_storage_operation_has_a_deadline(tmp_path: Path, mount: HangingMount, operation: str) -> None:
     location = new_repository(tmp_path)
-    samples = {"str": "pins/x", "bytes": b"x", "int": 1, "float": 0.0}
+    samples = {str: "pins/x", bytes: b"x", int: 1, float: 0.0}
     _, *parameters = inspect.signature(getattr(ObjectStore, operation)).parameters.values()
 
     def call_operation(repository: Repository) -> None:
