@@ -50,6 +50,26 @@ def pytest_cmdline_main(config: pytest.Config):
     return (yield)
 
 
+class _FailurePrinter:
+    """Prints each failure at once, because a long run may be interrupted before pytest prints its summary."""
+
+    def __init__(self, config: pytest.Config) -> None:
+        self._config = config
+
+    @pytest.hookimpl(trylast=True)
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        if report.failed:
+            terminal = self._config.get_terminal_writer()
+            terminal.line(f"\nFAILED in {report.when}: {report.nodeid}", red=True, bold=True)
+            report.toterminal(terminal)
+            terminal.flush()
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if not hasattr(config, "workerinput"):
+        config.pluginmanager.register(_FailurePrinter(config))
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_sessionstart(session: pytest.Session) -> None:
     """Install MinIO once, before the workers start."""
