@@ -31,9 +31,9 @@ from quiesce_core.server.certificates import create_authority, issue_certificate
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 
 CREDENTIAL_VARIABLES = ("QUIESCE_CERTIFICATES", "QUIESCE_CA", "QUIESCE_TOKEN")
-# Options of nodes for tests that rely on who leads. An election then needs 4 to 8 s without a leader. By default it
-# needs 1 to 2 s, and a busy machine can hold a process up for that long.
-STABLE_LEADER = {"election-timeout": "4s"}
+# An election then starts after 4 to 8 s without a leader. With the shipped timeout it starts after 1 to 2 s, and a busy
+# machine can stall a process for that long.
+STABLE_ELECTION_TIMEOUT = "4s"
 _PORTS_PER_PROCESS = 500
 
 
@@ -234,6 +234,7 @@ class Cluster(RunningCluster):
 
     `spare` is the number of nodes that may join later. If there are several `coordinators`, one is the leader.
     With `metrics`, every daemon serves its metrics. `repositories` names additional repositories in `directory`.
+    Pass `stable_leader=False` to get the shipped election timeout, for benchmarks and for tests of elections.
     """
 
     def __init__(
@@ -245,6 +246,7 @@ class Cluster(RunningCluster):
         coordinators: int = 1,
         metrics: bool = False,
         await_restore: bool = False,
+        stable_leader: bool = True,
         node_options: Mapping[str, str] | None = None,
         coordinator_options: Mapping[str, str] | None = None,
         repositories: Sequence[str] = (),
@@ -269,6 +271,8 @@ class Cluster(RunningCluster):
         self.repository.mkdir(parents=True, exist_ok=True)
         self.await_restore = await_restore
         self._node_options = dict(node_options or {})
+        if stable_leader:
+            self._node_options.setdefault("election-timeout", STABLE_ELECTION_TIMEOUT)
         self.members = {node: self.assign_address(node) for node in range(1, size + 1)}
         listen = [f"127.0.0.1:{port}" for port in coordinator_ports]
         self.coordinator_address = ",".join(listen)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from dev.harness.cluster import STABLE_LEADER, Cluster, use_test_certificate, without_test_certificate
+from dev.harness.cluster import Cluster, use_test_certificate, without_test_certificate
 from dev.harness.daemon import Daemon
 from dev.harness.launcher import Launcher
 from quiesce import Client
@@ -61,7 +61,7 @@ def fixed_window(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Three nodes and a coordinator, for modules without a cluster of their own."""
-    with Cluster(tmp_path_factory.mktemp("cluster"), node_options=STABLE_LEADER) as running:
+    with Cluster(tmp_path_factory.mktemp("cluster")) as running:
         yield running
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.cluster import Cluster
 from dev.harness.waiting import until
 from quiesce import Client, errors
 from quiesce.records import create, update
@@ -15,7 +15,7 @@ from tests.support.cluster import AnyCluster, InProcessCluster
 CLUSTERS: dict[str, Callable[[Path], AnyCluster]] = {
     "in memory": lambda _: InProcessCluster(size=3),
     "in process": lambda directory: InProcessCluster(directory, size=3),
-    "real processes": lambda directory: Cluster(directory, node_options=STABLE_LEADER),
+    "real processes": lambda directory: Cluster(directory),
 }
 
 

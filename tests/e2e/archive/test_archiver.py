@@ -10,7 +10,7 @@ import pytest
 
 from dev.harness.archiving import CONTINUOUS_POLICY, find_archiver, turn_on, wait_for_report, wait_until_restorable
 from dev.harness.cli import quiesce
-from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.cluster import Cluster
 from dev.harness.waiting import until
 from quiesce import Client
 from quiesce.client import Coordinator
@@ -32,7 +32,7 @@ _NUMBERS = itertools.count(1_000)
 @pytest.fixture(params=[1])
 def archived(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Cluster]:
     """One node with a small change log, and `request.param` coordinators."""
-    options = STABLE_LEADER | {"change-log-limit": "1MiB"}
+    options = {"change-log-limit": "1MiB"}
     with Cluster(tmp_path, size=1, coordinators=request.param, metrics=True, node_options=options) as cluster:
         with cluster.client() as client:
             make_database(client, 100)

@@ -71,7 +71,11 @@ def write_until(client: Client, counter: RID, stop: threading.Event) -> None:
 def test_scan_then_watch_loses_nothing_under_drains_and_kills(tmp_path: Path) -> None:
     stop_writing = threading.Event()
     stop_following = threading.Event()
-    with Cluster(tmp_path) as cluster, cluster.client(timeout_s=90) as client, ThreadPoolExecutor(2) as threads:
+    with (
+        Cluster(tmp_path, stable_leader=False) as cluster,
+        cluster.client(timeout_s=90) as client,
+        ThreadPoolExecutor(2) as threads,
+    ):
         counter = make_database(client, people=50)[0]
         database = client.database(DATABASE)
         assert database.scan().watch_token is None

@@ -22,7 +22,7 @@ from typing import Any
 import grpc
 import pytest
 
-from dev.harness.cluster import STABLE_LEADER, Cluster, free_ports
+from dev.harness.cluster import Cluster, free_ports
 from dev.harness.paths import ROOT
 from dev.harness.waiting import until
 from quiesce import RID, Client
@@ -70,7 +70,7 @@ def fill_class(client: Client, database: str, class_name: str, records: int, tex
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     # With this grace period, a drain that ends reads does so at once.
-    options = {**STABLE_LEADER, "drain-grace": "10ms"}
+    options = {"drain-grace": "10ms"}
     with Cluster(tmp_path_factory.mktemp("unnoticed"), metrics=True, node_options=options) as running:
         with running.client() as client:
             client.create_database(EMPTY)

@@ -26,7 +26,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """A cluster with some records. Each test leaves all of its nodes running."""
     directory = tmp_path_factory.mktemp("cluster")
     with (
-        Cluster(directory, coordinator_options=OPTIONS, repositories=REPOSITORIES) as running,
+        Cluster(directory, coordinator_options=OPTIONS, repositories=REPOSITORIES, stable_leader=False) as running,
         running.client() as client,
     ):
         make_database(client, PEOPLE)

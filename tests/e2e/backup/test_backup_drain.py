@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from dev.harness.cli import quiesce
-from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.cluster import Cluster
 from dev.harness.waiting import until
 from quiesce.errors import (
     BackupCancelled,
@@ -37,7 +37,7 @@ from tests.support.e2e.people import DATABASE, Writer, contents, make_database, 
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("cluster")
     with (
-        Cluster(directory, node_options=STABLE_LEADER, repositories=["fresh"]) as running,
+        Cluster(directory, repositories=["fresh"]) as running,
         running.client() as client,
     ):
         make_database(client, PEOPLE)

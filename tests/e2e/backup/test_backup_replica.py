@@ -6,7 +6,7 @@ import grpc
 import pytest
 
 from dev.harness.cli import quiesce, refused
-from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.cluster import Cluster
 from dev.harness.waiting import until
 from quiesce import Client
 from quiesce.errors import InvalidRequest, MembershipChangeRefused, NodesDiverged, NotServing
@@ -27,7 +27,7 @@ PEOPLE = 2_000
 
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(tmp_path_factory.mktemp("cluster"), spare=1, node_options=STABLE_LEADER) as cluster:
+    with Cluster(tmp_path_factory.mktemp("cluster"), spare=1) as cluster:
         with cluster.client() as client:
             make_database(client, PEOPLE)
         cluster.add_backup_replica(LEARNER)

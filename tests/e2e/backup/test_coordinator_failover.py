@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.cluster import Cluster
 from dev.harness.waiting import until
 from quiesce.client.admin import to_status_protos
 from quiesce.rpc.conversion import to_protos
@@ -24,7 +24,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         Cluster(
             directory,
             coordinators=2,
-            node_options=STABLE_LEADER,
             coordinator_options=OPTIONS,
             repositories=["one", "other"],
         ) as running,

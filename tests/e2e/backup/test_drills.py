@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from dev.harness.cli import Answer, quiesce
-from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.cluster import Cluster
 from dev.harness.waiting import until
 from quiesce.client import Coordinator
 from quiesce.errors import DamagedObject, Unavailable, UnknownPolicy, UnknownSnapshot
@@ -25,9 +25,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("cluster")
     options = {"spool-directory": str(directory / "spool")}
     with (
-        Cluster(
-            directory, node_options=STABLE_LEADER, coordinator_options=options, repositories=["damaged"]
-        ) as running,
+        Cluster(directory, coordinator_options=options, repositories=["damaged"]) as running,
         running.client() as client,
     ):
         made = make_database(client, PEOPLE)

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from dev.harness.cli import quiesce
-from dev.harness.cluster import STABLE_LEADER, Cluster, free_ports
+from dev.harness.cluster import Cluster, free_ports
 from dev.harness.waiting import until
 from quiesce import Coordinator
 from quiesce.rpc.conversion import to_protos
@@ -24,7 +24,7 @@ SLOW_BACKUP = {"full": True, "rate_limit": 4 * SLOW}
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(tmp_path_factory.mktemp("cluster"), coordinators=2, node_options=STABLE_LEADER) as running:
+    with Cluster(tmp_path_factory.mktemp("cluster"), coordinators=2) as running:
         with running.client() as client:
             make_database(client, PEOPLE)
         yield running

@@ -12,7 +12,7 @@ import pytest
 
 from dev.harness.archiving import turn_on, wait_until_restorable
 from dev.harness.cli import quiesce
-from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.cluster import Cluster
 from dev.harness.s3_proxy import Fault, Proxy, running_proxy
 from dev.harness.s3_server import S3Server
 from dev.harness.waiting import until
@@ -83,7 +83,7 @@ def run_site(
         set_store_timeouts(patch, outage_s=outage_s, silence_s=4, max_pause_s=0.5, min_bytes_per_s=min_bytes_per_s)
         create_repository(s3.address(prefix), {"cluster": key}, 1)
         options = {"repository": s3.address(prefix, proxy.endpoint), "stall-timeout": f"{STALL_MS}ms", "lease": "8s"}
-        with Cluster(directory, coordinators=2, node_options=STABLE_LEADER, coordinator_options=options) as cluster:
+        with Cluster(directory, coordinators=2, coordinator_options=options) as cluster:
             with cluster.client() as client:
                 client.create_database("shop")
                 client.database("shop").create_class("Note")

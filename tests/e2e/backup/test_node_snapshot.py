@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.cluster import Cluster
 from dev.harness.waiting import async_until
 from quiesce.errors import AwaitingRestore, LeaseLost, NotAwaitingRestore, SnapshotWorkerFailed, Unavailable
 from quiesce.internal.v1 import checkpoints_pb2
@@ -24,7 +24,7 @@ BODIES = [b"%d" % number * 100 for number in range(3_000)]
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    cluster = Cluster(tmp_path_factory.mktemp("snapshots"), node_options=STABLE_LEADER)
+    cluster = Cluster(tmp_path_factory.mktemp("snapshots"))
     open_repository(cluster.repository, create=True)
     try:
         yield cluster
@@ -202,7 +202,7 @@ PendingCheckpoint.link_tables = link_tables
 
 async def test_leader_waits_for_a_follower_that_is_still_linking(tmp_path: Path) -> None:
     flag = tmp_path / "linking"
-    cluster = Cluster(tmp_path, node_options=STABLE_LEADER)
+    cluster = Cluster(tmp_path)
     cluster.nodes[2].add_startup_code(_SLOW_LINKS.format(flag=str(flag)), tmp_path / "startup")
     with cluster, cluster.client() as client:
         client.admin.transfer_leadership(1)

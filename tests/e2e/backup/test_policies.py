@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from dev.harness.cli import Answer, quiesce
-from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.cluster import Cluster
 from dev.harness.waiting import until
 from quiesce.errors import ConfirmationRequired, InvalidRequest, PolicyExists, Unavailable, UnknownPolicy
 from quiesce.rpc.conversion import to_protos
@@ -24,7 +24,7 @@ PEOPLE = 2_000
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("cluster")
     with (
-        Cluster(directory, node_options=STABLE_LEADER, repositories=["fresh", "offsite"]) as running,
+        Cluster(directory, repositories=["fresh", "offsite"]) as running,
         running.client() as client,
     ):
         make_database(client, PEOPLE)

@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from dev.harness.cli import quiesce
-from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.cluster import Cluster
 from dev.harness.waiting import until
 from quiesce import RID, Client
 from quiesce.errors import DamagedStore, LeaseLost, NoCheckpoint, NodesDiverged, NotServing
@@ -32,7 +32,7 @@ from tests.support.e2e.replicas import ask_coordinator, backup, flip_silently
 PEOPLE = 3_000
 
 # These tests look at a diverged node, which a repair would remove within seconds.
-_WITHOUT_REPAIR = {**STABLE_LEADER, "no-self-repair": ""}
+_WITHOUT_REPAIR = {"no-self-repair": ""}
 
 
 @pytest.fixture(scope="module")

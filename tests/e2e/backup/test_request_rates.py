@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.cluster import Cluster
 from dev.harness.waiting import until
 from quiesce import Client
 from quiesce.errors import QuiesceError
@@ -27,7 +27,7 @@ _TURNS = itertools.count(1)
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("cluster")
     with (
-        Cluster(directory, node_options=STABLE_LEADER) as running,
+        Cluster(directory) as running,
         running.client() as client,
     ):
         make_database(client)

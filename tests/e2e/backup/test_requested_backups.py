@@ -12,7 +12,7 @@ import pytest
 import yaml
 
 from dev.harness.cli import Answer, quiesce, user_environment
-from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.cluster import Cluster
 from dev.harness.waiting import until
 from quiesce import Coordinator, create
 from quiesce.errors import CoordinatorNotLeader, FileExists, Unavailable
@@ -31,7 +31,7 @@ LEAP_DAY = "0 3 29 2 *"
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("cluster")
-    with Cluster(directory, coordinators=2, repositories=["offsite"], node_options=STABLE_LEADER) as running:
+    with Cluster(directory, coordinators=2, repositories=["offsite"]) as running:
         with running.client() as client:
             make_database(client, 100)
         yield running

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from dev.harness.cli import Answer, quiesce
-from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.cluster import Cluster
 from dev.harness.paths import ROOT
 from dev.harness.waiting import until
 from quiesce.client import Coordinator
@@ -32,7 +32,7 @@ LEAP_DAY = "0 3 29 2 *"
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("cluster")
-    with Cluster(directory, node_options=STABLE_LEADER) as running, running.client() as client:
+    with Cluster(directory) as running, running.client() as client:
         make_database(client, PEOPLE)
         yield running
 

@@ -6,7 +6,7 @@ import pytest
 
 from dev.harness.archiving import turn_on, wait_for_report, wait_until_restorable
 from dev.harness.cli import quiesce
-from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.cluster import Cluster
 from dev.harness.waiting import until
 from quiesce import Client
 from quiesce.errors import DamagedStore, NodesDiverged
@@ -41,7 +41,7 @@ def lead(cluster: Cluster, client: Client, node: int) -> None:
 @pytest.mark.promise("P5", fault="two replicas have the same damage")
 def test_damage_that_two_replicas_share_reaches_no_snapshot(tmp_path: Path) -> None:
     """Two of three replicas get the same wrong record, and then the same wrong checksum. The third one is right."""
-    with Cluster(tmp_path, node_options=STABLE_LEADER) as cluster, cluster.client() as client:
+    with Cluster(tmp_path) as cluster, cluster.client() as client:
         people = make_database(client, 2_100)
         assert backup(cluster)[0].code == 0
         for node in (1, 3):
@@ -69,7 +69,7 @@ def test_damage_that_two_replicas_share_reaches_no_snapshot(tmp_path: Path) -> N
 @pytest.mark.promise("P5", fault="the store of a replica is damaged")
 @pytest.mark.long
 def test_scrub_names_the_damaged_replica_and_no_other(tmp_path: Path) -> None:
-    options = {**STABLE_LEADER, "scrub-period": "60s", "no-self-repair": ""}
+    options = {"scrub-period": "60s", "no-self-repair": ""}
     with Cluster(tmp_path, metrics=True, node_options=options) as cluster, cluster.client() as client:
         people = make_database(client, 2_100)
         turn_on(cluster)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from dev.harness.cli import quiesce
-from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.cluster import Cluster
 from dev.harness.waiting import until
 from quiesce import Client
 from quiesce.errors import DamagedObject, InvalidRequest
@@ -29,9 +29,7 @@ def backup(cluster: Cluster, node_id: int = 0, repository: str = "") -> Snapshot
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(
-        tmp_path_factory.mktemp("cluster"), node_options=STABLE_LEADER, repositories=["elsewhere", "for-1", "for-3"]
-    ) as running:
+    with Cluster(tmp_path_factory.mktemp("cluster"), repositories=["elsewhere", "for-1", "for-3"]) as running:
         yield running
 
 

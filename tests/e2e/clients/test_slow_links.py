@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from dev.harness.cli import user_environment
-from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.cluster import Cluster
 from dev.harness.paths import EXAMPLES
 from dev.harness.tunnels import IsolatedHost
 from quiesce import create
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.timeout(600)
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(tmp_path_factory.mktemp("cluster"), node_options=STABLE_LEADER) as running:
+    with Cluster(tmp_path_factory.mktemp("cluster")) as running:
         with running.client() as client:
             make_database(client, 10)
         yield running
@@ -102,7 +102,7 @@ def test_commands_of_the_readme_work_on_a_distant_link(cluster: Cluster, distant
 
 @pytest.mark.promise("P28", fault="the leader is suspended while a large write is on its way")
 def test_large_write_leaves_a_frozen_leader(tmp_path: Path) -> None:
-    with Cluster(tmp_path) as cluster, cluster.client(timeout_s=60) as client:
+    with Cluster(tmp_path, stable_leader=False) as cluster, cluster.client(timeout_s=60) as client:
         database = client.create_database("large")
         database.create_class("Text")
         database.write([create({"text": "small"}, class_name="Text")])

@@ -158,7 +158,7 @@ def test_a_vertex_with_more_edges_than_one_write_holds_is_deleted(client: Client
 
 @pytest.mark.long
 def test_a_transaction_does_not_outlive_its_view(tmp_path: Path) -> None:
-    with Cluster(tmp_path) as cluster, cluster.client() as client:
+    with Cluster(tmp_path, stable_leader=False) as cluster, cluster.client() as client:
         client.create_database("graph")
 
         def insert_during_restart() -> None:

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from dev.harness.cli import token_environment, user_environment
-from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.cluster import Cluster
 from dev.harness.daemon import Daemon
 from dev.harness.paths import ROOT, program
 from dev.harness.tunnels import IsolatedHost, Tunnel
@@ -113,7 +113,7 @@ class PythonShell:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(tmp_path_factory.mktemp("cluster"), coordinators=2, node_options=STABLE_LEADER) as running:
+    with Cluster(tmp_path_factory.mktemp("cluster"), coordinators=2) as running:
         with running.client() as client:
             make_database(client, PEOPLE)
             client.database(DATABASE).create_class("Visitor")

@@ -20,7 +20,7 @@ WAITS = "waiting for all initial members"
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    made = Cluster(tmp_path)
+    made = Cluster(tmp_path, stable_leader=False)
     yield made
     made.stop()
 

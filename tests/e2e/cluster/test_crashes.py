@@ -14,7 +14,7 @@ from tests.support.e2e.people import DATABASE, advanced, check_all, contents, ha
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """A cluster with the default election timeout."""
-    with Cluster(tmp_path_factory.mktemp("cluster")) as running:
+    with Cluster(tmp_path_factory.mktemp("cluster"), stable_leader=False) as running:
         yield running
 
 

@@ -27,7 +27,7 @@ _LAST_WRITES = 5
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    with Cluster(tmp_path, spare=1, node_options={"log-retention": "4MiB"}) as cluster:
+    with Cluster(tmp_path, spare=1, node_options={"log-retention": "4MiB"}, stable_leader=False) as cluster:
         with cluster.client() as client:
             make_database(client, 10)
         yield cluster

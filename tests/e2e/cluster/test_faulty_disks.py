@@ -8,7 +8,7 @@ import pytest
 from rocksdict import BottommostLevelCompaction, CompactOptions, Rdict
 
 from dev.harness.cli import quiesce
-from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.cluster import Cluster
 from dev.harness.paths import program
 from dev.harness.waiting import until
 from quiesce import Client, create
@@ -42,7 +42,7 @@ def test_leader_with_slow_disk_is_named_and_avoided(
     rules = tmp_path / "rule"
     monkeypatch.setenv("LD_PRELOAD", str(shim))
     monkeypatch.setenv("FAULT_RULE", str(rules))
-    with Cluster(tmp_path, node_options=STABLE_LEADER) as cluster, cluster.client(timeout_s=60) as client:
+    with Cluster(tmp_path) as cluster, cluster.client(timeout_s=60) as client:
         make_database(client)
         node = cluster.leader()
         writers = hammer(client, 1)
@@ -136,7 +136,7 @@ def compact_store(directory: Path) -> None:
 
 
 def test_corrupt_read_fails_over_and_repairs_node(tmp_path: Path) -> None:
-    with Cluster(tmp_path, node_options=STABLE_LEADER) as cluster, cluster.client() as client:
+    with Cluster(tmp_path) as cluster, cluster.client() as client:
         node = cluster.followers()[0]
         daemon = cluster.nodes[node]
         make_database(client, 3000)

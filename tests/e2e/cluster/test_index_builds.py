@@ -16,7 +16,7 @@ from tests.support.e2e.people import DATABASE, check_all, contents, hammer, make
 
 @pytest.mark.long
 def test_an_index_is_built_while_clients_write_and_the_leader_dies(tmp_path: Path) -> None:
-    with Cluster(tmp_path) as cluster, cluster.client() as client, ThreadPoolExecutor() as threads:
+    with Cluster(tmp_path, stable_leader=False) as cluster, cluster.client() as client, ThreadPoolExecutor() as threads:
         make_database(client, 30 * INDEX_BUILD_BATCH_RECORDS)
         writers = hammer(client, 2)
 

@@ -30,7 +30,7 @@ pytestmark = pytest.mark.timeout(300)
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[LinkedCluster]:
-    with LinkedCluster(tmp_path, metrics=True) as cluster:
+    with LinkedCluster(tmp_path, metrics=True, stable_leader=False) as cluster:
         yield cluster
 
 

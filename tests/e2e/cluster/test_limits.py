@@ -8,7 +8,7 @@ import pytest
 from google.rpc import error_details_pb2
 from grpc_status import rpc_status
 
-from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.cluster import Cluster
 from dev.harness.waiting import async_until
 from quiesce.client.connections import CLUSTER_ID_KEY
 from quiesce.errors import (
@@ -34,7 +34,7 @@ SCANS = 2
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
     # The unread scans must outlast the 2 s for which a further scan waits for a slot.
-    options = {**STABLE_LEADER, "max-scans": str(SCANS + 1), "scan-stall": "8s"}
+    options = {"max-scans": str(SCANS + 1), "scan-stall": "8s"}
     cluster = Cluster(tmp_path_factory.mktemp("limits"), node_options=options)
     try:
         yield cluster

@@ -4,7 +4,6 @@ from pathlib import Path
 
 import pytest
 
-from dev.harness.cluster import STABLE_LEADER
 from dev.harness.links import LinkedCluster
 from dev.harness.waiting import until
 from quiesce import Client, create
@@ -40,17 +39,17 @@ def list_terms(cluster: LinkedCluster, client: Client) -> list[int]:
 
 @pytest.mark.promise("P13", fault="a write needs longer than an election timeout to reach the followers")
 @pytest.mark.parametrize(
-    ("node_options", "megabits_per_s", "write_bytes", "write_count"),
+    ("stable_leader", "megabits_per_s", "write_bytes", "write_count"),
     [
         # The write needs 9 s, so it outlasts even the election timeout that a busy machine needs.
-        pytest.param(STABLE_LEADER, 1.8, MEBIBYTE, 1, id="sample", marks=pytest.mark.extended),
-        pytest.param({}, 50, BATCH_BYTES, 10, id="largest", marks=pytest.mark.long),
+        pytest.param(True, 1.8, MEBIBYTE, 1, id="sample", marks=pytest.mark.extended),
+        pytest.param(False, 50, BATCH_BYTES, 10, id="largest", marks=pytest.mark.long),
     ],
 )
 def test_large_writes_on_slow_links_cause_no_election(
-    tmp_path: Path, node_options: dict[str, str], megabits_per_s: float, write_bytes: int, write_count: int
+    tmp_path: Path, stable_leader: bool, megabits_per_s: float, write_bytes: int, write_count: int
 ) -> None:
-    with LinkedCluster(tmp_path, node_options=node_options) as cluster, cluster.client(timeout_s=60) as client:
+    with LinkedCluster(tmp_path, stable_leader=stable_leader) as cluster, cluster.client(timeout_s=60) as client:
         create_pages(client)
         terms = list_terms(cluster, client)
         cluster.links.limit(*cluster.nodes, megabits_per_s=megabits_per_s)
@@ -66,7 +65,7 @@ def test_large_writes_on_slow_links_cause_no_election(
 
 @pytest.mark.long
 def test_leader_whose_entries_reach_no_follower_is_replaced_and_catches_up(tmp_path: Path) -> None:
-    with LinkedCluster(tmp_path) as cluster, cluster.client(timeout_s=300) as client:
+    with LinkedCluster(tmp_path, stable_leader=False) as cluster, cluster.client(timeout_s=300) as client:
         create_pages(client)
         old_leader = cluster.leader()
         cluster.links.drop_large_packets([old_leader], cluster.followers())
@@ -79,7 +78,7 @@ def test_leader_whose_entries_reach_no_follower_is_replaced_and_catches_up(tmp_p
 
 @pytest.mark.long
 def test_leader_that_cannot_send_is_replaced_and_returns(tmp_path: Path) -> None:
-    with LinkedCluster(tmp_path) as cluster, cluster.client() as client:
+    with LinkedCluster(tmp_path, stable_leader=False) as cluster, cluster.client() as client:
         old_leader = cluster.leader()
         followers = cluster.followers()
 
@@ -94,7 +93,7 @@ def test_leader_that_cannot_send_is_replaced_and_returns(tmp_path: Path) -> None
 
 @pytest.mark.extended
 def test_node_that_is_cut_off_is_not_removed_as_dead(tmp_path: Path) -> None:
-    with LinkedCluster(tmp_path, node_options=STABLE_LEADER) as cluster, cluster.client() as client:
+    with LinkedCluster(tmp_path) as cluster, cluster.client() as client:
         follower = cluster.followers()[0]
         cluster.links.isolate(follower)
 
@@ -110,7 +109,7 @@ def test_node_that_is_cut_off_is_not_removed_as_dead(tmp_path: Path) -> None:
 
 @pytest.mark.long
 def test_leadership_transfer_to_a_node_that_is_cut_off_names_that_node(tmp_path: Path) -> None:
-    with LinkedCluster(tmp_path, node_options=STABLE_LEADER) as cluster, cluster.client(timeout_s=10) as client:
+    with LinkedCluster(tmp_path) as cluster, cluster.client(timeout_s=10) as client:
         leader = cluster.leader()
         follower = cluster.followers()[0]
         cluster.links.isolate(follower)

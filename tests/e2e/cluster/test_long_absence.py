@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from dev.benchmarks.memory_use import resident_bytes
-from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.cluster import Cluster
 from dev.harness.waiting import until
 from quiesce import Client
 from quiesce.records import create, update
@@ -65,7 +65,7 @@ def measure_restart_s(cluster: Cluster, client: Client, node: int) -> float:
 @pytest.mark.promise("P27")
 def test_node_catches_up_from_the_files_of_a_restarted_peer(tmp_path: Path) -> None:
     # With this setting, the nodes cache 2 MiB of entries.
-    options = {"log-retention": "16MiB"} | STABLE_LEADER
+    options = {"log-retention": "16MiB"}
     with Cluster(tmp_path, node_options=options) as cluster, cluster.client() as client:
         overwriter = Overwriter(client)
         absent, follower = cluster.followers()

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.cluster import Cluster
 from dev.harness.waiting import until
 from quiesce import Client
 from quiesce.client.writes import ClientSession
@@ -25,7 +25,7 @@ ROUNDS = 3
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    with Cluster(tmp_path, node_options=STABLE_LEADER) as running, running.client() as client:
+    with Cluster(tmp_path) as running, running.client() as client:
         client.create_database(SHOP)
         client.raw.alter_schema(SHOP, [SchemaChange(create_class=ClassDefinition(name="Order"))])
         yield running

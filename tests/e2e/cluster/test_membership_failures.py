@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from dev.harness.cli import Answer, quiesce, refused
-from dev.harness.cluster import STABLE_LEADER, Cluster, free_ports
+from dev.harness.cluster import Cluster, free_ports
 from dev.harness.waiting import until
 from quiesce import Client, errors
 from quiesce.v1.node_pb2 import SERVING_STATE_SERVING
@@ -18,7 +18,7 @@ from tests.support.e2e.people import contents, make_database
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(tmp_path_factory.mktemp("cluster"), spare=2, node_options=STABLE_LEADER) as running:
+    with Cluster(tmp_path_factory.mktemp("cluster"), spare=2) as running:
         yield running
 
 

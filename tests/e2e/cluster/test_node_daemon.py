@@ -7,7 +7,7 @@ import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.cluster import Cluster
 from dev.harness.waiting import async_until
 from quiesce.errors import (
     BatchTooLarge,
@@ -35,7 +35,7 @@ OUT = (node_pb2.SERVING_STATE_DRAINING, DRAINED)
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    cluster = Cluster(tmp_path_factory.mktemp("nodes"), node_options=STABLE_LEADER)
+    cluster = Cluster(tmp_path_factory.mktemp("nodes"))
     try:
         yield cluster
     finally:

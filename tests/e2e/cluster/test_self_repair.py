@@ -30,7 +30,7 @@ _FIRST_PERSON = RID(6, 0)
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    with Cluster(tmp_path) as cluster:
+    with Cluster(tmp_path, stable_leader=False) as cluster:
         yield cluster
 
 

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from dev.harness.cli import Answer, quiesce
-from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.cluster import Cluster
 from dev.harness.links import LinkedCluster
 from dev.harness.waiting import until
 from quiesce import RID, Client
@@ -63,7 +63,7 @@ def there(cluster: Cluster, node: int) -> int:
 def test_state_transfer_resumes_after_two_interruptions(tmp_path: Path) -> None:
     options = {"checkpoint-rate": f"{RATE}B", "log-format": "json"}
     with (
-        Cluster(tmp_path, spare=1, node_options=options | STABLE_LEADER) as cluster,
+        Cluster(tmp_path, spare=1, node_options=options) as cluster,
         cluster.client(timeout_s=30) as client,
     ):
         make_database(client)
@@ -208,7 +208,7 @@ def test_replacement_receives_one_store_despite_three_elections(
 ) -> None:
     options = {"checkpoint-rate": f"{megabytes * MEBIBYTE // transfer_s}B", "log-format": "json"}
     with (
-        LinkedCluster(tmp_path, node_options=options) as cluster,
+        LinkedCluster(tmp_path, node_options=options, stable_leader=False) as cluster,
         cluster.client(timeout_s=120) as client,
         ThreadPoolExecutor(1) as operator,
     ):
@@ -247,7 +247,7 @@ def test_replacement_receives_one_store_despite_three_elections(
 def test_transfer_restarts_after_its_sender_is_killed(tmp_path: Path, sender_returns: bool) -> None:
     options = {"checkpoint-rate": f"{RATE}B", "log-format": "json"}
     with (
-        Cluster(tmp_path, size=3 if sender_returns else 5, node_options=options) as cluster,
+        Cluster(tmp_path, size=3 if sender_returns else 5, node_options=options, stable_leader=False) as cluster,
         cluster.client(timeout_s=120) as client,
         ThreadPoolExecutor(1) as operator,
     ):
@@ -288,7 +288,7 @@ def test_receiver_does_not_wait_for_a_dead_sender_while_the_quorum_needs_it(tmp_
 @pytest.mark.promise("P24", fault="a received table is damaged while the receiver of a state transfer is down")
 def test_table_that_was_damaged_during_a_restart_is_sent_again(tmp_path: Path) -> None:
     options = {"checkpoint-rate": f"{RATE}B", "log-retention": "1MiB", "log-format": "json"}
-    with Cluster(tmp_path, node_options=options | STABLE_LEADER) as cluster, cluster.client(timeout_s=60) as client:
+    with Cluster(tmp_path, node_options=options) as cluster, cluster.client(timeout_s=60) as client:
         cluster.nodes[3].stop()
         # The restart flushes the first table. The other records keep the transfer running after it has arrived.
         create_items(client, 2)
@@ -314,7 +314,10 @@ def test_table_that_was_damaged_during_a_restart_is_sent_again(tmp_path: Path) -
 @pytest.mark.long
 def test_repair_receives_one_store_despite_elections(tmp_path: Path) -> None:
     options = {"checkpoint-rate": f"{RATE}B", "log-format": "json"}
-    with Cluster(tmp_path, node_options=options) as cluster, cluster.client(timeout_s=120) as client:
+    with (
+        Cluster(tmp_path, node_options=options, stable_leader=False) as cluster,
+        cluster.client(timeout_s=120) as client,
+    ):
         rids = create_items(client, 10)
         cluster.nodes[3].stop()
         next(cluster.data(3).glob("store/*/MANIFEST-*")).unlink()
@@ -336,7 +339,7 @@ def test_repair_receives_one_store_despite_elections(tmp_path: Path) -> None:
 @pytest.mark.promise("P24", fault="the disk of a node under repair damages a table that has just arrived")
 def test_repair_does_not_install_a_table_that_was_damaged_after_it_arrived(tmp_path: Path) -> None:
     options = {"checkpoint-rate": f"{RATE}B", "log-format": "json"}
-    with Cluster(tmp_path, node_options=options | STABLE_LEADER) as cluster, cluster.client(timeout_s=60) as client:
+    with Cluster(tmp_path, node_options=options) as cluster, cluster.client(timeout_s=60) as client:
         # The restart flushes the first table. The second table keeps the transfer running while the first is damaged.
         make_leader(client, 1)
         create_items(client, 2)

@@ -32,7 +32,7 @@ _TIMEOUT_S = 60
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    with Cluster(tmp_path, node_options={"log-retention": "1MiB"}) as cluster:
+    with Cluster(tmp_path, node_options={"log-retention": "1MiB"}, stable_leader=False) as cluster:
         yield cluster
 
 

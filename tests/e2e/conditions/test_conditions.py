@@ -145,7 +145,7 @@ def open_watched_site(directory: Path) -> Iterator[Views]:
     """Run a healthy production site with metrics, a webhook, a web server and a third repository."""
     with contextlib.ExitStack() as stack:
         receiver = stack.enter_context(running_receiver())
-        site = stack.enter_context(open_empty_site(directory))
+        site = stack.enter_context(open_empty_site(directory, stable_leader=False))
         site.create()
         arguments = ("users", "create", "watcher", "--role", "monitor", "--password-file", "-")
         assert not quiesce(*arguments, script=_PASSWORD, environment=site.environment).code

@@ -25,7 +25,7 @@ from playwright.sync_api import expect
 
 from dev.harness import archiving
 from dev.harness.cli import Answer, quiesce
-from dev.harness.cluster import STABLE_LEADER, Cluster, free_ports, set_variables
+from dev.harness.cluster import Cluster, free_ports, set_variables
 from dev.harness.paths import ROOT
 from dev.harness.waiting import until
 from quiesce import Client, Coordinator, Database, Transaction, create
@@ -136,7 +136,7 @@ def company(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Company]:
 
 @pytest.fixture(scope="module")
 def cluster(company: Company, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(tmp_path_factory.mktemp("cluster"), coordinators=2, node_options=STABLE_LEADER) as running:
+    with Cluster(tmp_path_factory.mktemp("cluster"), coordinators=2) as running:
         with running.client() as client:
             make_database(client, PEOPLE)
             client.database(DATABASE).create_class("Visit")

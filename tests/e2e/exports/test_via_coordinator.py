@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from dev.harness.cli import Answer, quiesce
-from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.cluster import Cluster
 from dev.harness.daemon import Daemon
 from dev.harness.paths import WORLD
 from dev.harness.waiting import until
@@ -36,7 +36,7 @@ LIMIT = 40 << 20
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("cluster")
     options = {"spool-directory": str(directory / "spool"), "spool-limit": str(LIMIT), "max-imports-exports": "3"}
-    with Cluster(directory, node_options=STABLE_LEADER, coordinator_options=options) as running:
+    with Cluster(directory, coordinator_options=options) as running:
         yield running
 
 

@@ -212,7 +212,7 @@ async def test_cancelled_expired_and_reset_calls_leak_nothing(tmp_path: Path) ->
 async def test_flood_from_one_user_causes_no_election(
     tmp_path: Path, node_options: dict[str, str], flood_s: int
 ) -> None:
-    with Cluster(tmp_path, node_options=node_options) as cluster, cluster.client() as observer:
+    with Cluster(tmp_path, node_options=node_options, stable_leader=False) as cluster, cluster.client() as observer:
 
         def read_terms() -> list[int]:
             return [observer.admin.status(address).proto.term for address in cluster.members.values()]

@@ -271,8 +271,7 @@ class FloodedCluster:
 @pytest.mark.extended
 @pytest.mark.timeout(300)
 async def test_brief_floods_harm_neither_the_leader_nor_real_callers(tmp_path: Path) -> None:
-    # With the default timeout, the other tests of a busy machine could cause an election by themselves.
-    with Cluster(tmp_path, metrics=True, node_options={"election-timeout": "4s"}) as cluster:
+    with Cluster(tmp_path, metrics=True) as cluster:
         flooded = FloodedCluster(cluster)
         for kind in ("large-headers", "unread-answers", "forged-daemon-tokens"):
             # On a busy machine, the memory of closed connections may be released too late to stay within the bound.
@@ -284,7 +283,7 @@ async def test_brief_floods_harm_neither_the_leader_nor_real_callers(tmp_path: P
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("kind", FLOODS)
 async def test_flood_of_the_leader_causes_no_election(tmp_path: Path, kind: str) -> None:
-    with Cluster(tmp_path, metrics=True) as cluster:
+    with Cluster(tmp_path, metrics=True, stable_leader=False) as cluster:
         flooded = FloodedCluster(cluster)
         await flooded.withstand(kind, flooded.leader, FLOOD_S)
 
@@ -295,7 +294,7 @@ async def test_flood_of_the_leader_causes_no_election(tmp_path: Path, kind: str)
     "kind", ["unread-answers", "large-headers", "many-headers", "forged-user-tokens", "forged-daemon-tokens"]
 )
 async def test_flood_of_a_coordinator_keeps_no_real_caller_out(tmp_path: Path, kind: str) -> None:
-    with Cluster(tmp_path, metrics=True) as cluster:
+    with Cluster(tmp_path, metrics=True, stable_leader=False) as cluster:
         flooded = FloodedCluster(cluster)
         await flooded.withstand(kind, flooded.coordinator, FLOOD_S)
         assert "no longer the leader" not in cluster.coordinator.log.read_text()

@@ -4,7 +4,7 @@ import time
 from collections import Counter
 from pathlib import Path
 
-from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.cluster import Cluster
 from tests.support.e2e.metrics import scrape
 
 # The coordinator makes 2.25 calls a second, and made more than eight before it cached its documents. The nodes count
@@ -19,7 +19,7 @@ def count_calls(cluster: Cluster) -> Counter[str]:
 
 
 def test_calls_of_an_idle_minute(tmp_path: Path) -> None:
-    with Cluster(tmp_path, metrics=True, node_options=STABLE_LEADER) as cluster:
+    with Cluster(tmp_path, metrics=True) as cluster:
         with cluster.backups() as backups:
             backups.create().wait()
         started_s = time.monotonic()

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from dev.harness.cli import quiesce
-from dev.harness.cluster import STABLE_LEADER, Cluster, free_ports
+from dev.harness.cluster import Cluster, free_ports
 from dev.harness.waiting import until
 from quiesce.client import Coordinator
 from quiesce.errors import AddressInUse, InvalidConfiguration
@@ -18,7 +18,7 @@ from tests.support.e2e.metrics import dashboard_queries, exported, rule_expressi
 
 @pytest.mark.long
 def test_policy_and_node_metrics_are_served_while_cluster_is_down(tmp_path: Path, project_root: Path) -> None:
-    with Cluster(tmp_path, metrics=True, node_options=STABLE_LEADER, repositories=["offsite"]) as cluster:
+    with Cluster(tmp_path, metrics=True, repositories=["offsite"]) as cluster:
         coordinator = cluster.metrics[cluster.coordinator_address]
         # The metric of the conditions has a value only while something is wrong, such as the missing policy.
         until(lambda: "condition" in scrape(coordinator), 30, "a condition among the metrics")

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from playwright.sync_api import Browser, Locator, Page, expect
 
-from dev.harness.cluster import STABLE_LEADER, Cluster, free_ports, without_test_certificate
+from dev.harness.cluster import Cluster, free_ports, without_test_certificate
 from dev.harness.waiting import until
 from quiesce.client import Coordinator
 from quiesce.errors import BackupQueueFull, QuiesceError
@@ -43,7 +43,7 @@ JSON = {"Content-Type": "application/json"}
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with (
-        Cluster(tmp_path_factory.mktemp("cluster"), coordinators=2, node_options=STABLE_LEADER) as running,
+        Cluster(tmp_path_factory.mktemp("cluster"), coordinators=2) as running,
         running.client() as client,
         Coordinator(running.coordinator_address, **running.credentials) as coordinator,
     ):

@@ -148,7 +148,7 @@ class WatchedSite:
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[WatchedSite]:
     directory = tmp_path_factory.mktemp("stopped-backups")
-    with running_receiver() as receiver, open_empty_site(directory) as production:
+    with running_receiver() as receiver, open_empty_site(directory, stable_leader=False) as production:
         production.create(schedule=("--every", "1d"))
         site = WatchedSite(production, receiver, directory / "mnt", WallClock(directory / "clock-offset"))
         lines = [f'webhook = "{receiver.url}/hook"']

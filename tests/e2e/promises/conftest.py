@@ -1,7 +1,7 @@
 """One scenario for each promise of docs/promises.md. `make test` runs this folder, and no other scenario.
 
-They run on the production fixture, with the shipped timeouts and client options. The tests of a file share one site, in
-any order. So each test has a database of its own, and none may rely on which node leads.
+They run on the production fixture, with the shipped client options. The tests of a file share one site, in any order.
+So each test has a database of its own, and none may rely on which node leads.
 """
 
 import itertools

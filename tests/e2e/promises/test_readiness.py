@@ -14,7 +14,7 @@ pytestmark = pytest.mark.timeout(300)
 
 @pytest.mark.promise("P27", fault="a follower is cut off from its peers")
 def test_isolated_follower_leaves_the_rotation_and_returns(tmp_path: Path) -> None:
-    with LinkedCluster(tmp_path, metrics=True) as cluster, cluster.client() as client:
+    with LinkedCluster(tmp_path, metrics=True, stable_leader=False) as cluster, cluster.client() as client:
         [rid] = make_database(client, 1)
         follower = cluster.followers()[0]
         # The client avoids a follower that was not ready yet when the cluster was new, until it has probed it again.

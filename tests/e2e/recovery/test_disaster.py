@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from dev.harness.cli import quiesce
-from dev.harness.cluster import STABLE_LEADER, Cluster, free_ports
+from dev.harness.cluster import Cluster, free_ports
 from dev.harness.daemon import Daemon
 from dev.harness.paths import ROOT
 from dev.harness.waiting import until
@@ -75,7 +75,7 @@ def people_of(client: Client) -> set[int]:
 @pytest.mark.long
 def test_salvage_recovers_from_loss_of_majority_under_load(tmp_path: Path, daemons: list[Daemon]) -> None:
     new = tmp_path / "new"
-    cluster = Cluster(tmp_path)
+    cluster = Cluster(tmp_path, stable_leader=False)
     with cluster, cluster.client(timeout_s=10) as client:
         make_database(client, people=500)
         writers = hammer(client)
@@ -163,7 +163,7 @@ def test_salvage_survives_kill_and_rejects_live_cluster(tmp_path: Path, daemons:
 @pytest.mark.timeout(120)
 def test_rolled_back_directory_is_detected_and_excluded(tmp_path: Path) -> None:
     """Simulate restoring a virtual machine snapshot: the node loses log entries that it had acknowledged."""
-    with Cluster(tmp_path, node_options=STABLE_LEADER) as cluster, cluster.client(timeout_s=30) as client:
+    with Cluster(tmp_path) as cluster, cluster.client(timeout_s=30) as client:
         make_database(client, people=100)
         leader, (follower, _) = cluster.leader(), cluster.followers()
         data = cluster.data(follower)

@@ -14,7 +14,7 @@ import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from dev.harness.cluster import STABLE_LEADER, Cluster, open_blocking_channel
+from dev.harness.cluster import Cluster, open_blocking_channel
 from dev.harness.waiting import until
 from quiesce import Client, create, update
 from quiesce.errors import BatchTooLarge, QuiesceError
@@ -58,7 +58,7 @@ def flood(send: Callable[[], object], callers: int) -> Iterator[Counter[str]]:
 @pytest.fixture(params=[1, pytest.param(3, marks=pytest.mark.long)], ids=["one-node", "three-nodes"])
 def bystanders(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Bystanders]:
     """Each node needs about a third of a processor. With less, a single allowed write outlasts the timeouts."""
-    with Cluster(tmp_path, size=request.param, metrics=True, node_options=STABLE_LEADER) as cluster:
+    with Cluster(tmp_path, size=request.param, metrics=True) as cluster:
         yield Bystanders(cluster)
 
 

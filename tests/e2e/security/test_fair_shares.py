@@ -17,7 +17,7 @@ import grpc
 import pytest
 
 from dev.harness.cli import quiesce
-from dev.harness.cluster import STABLE_LEADER, Cluster, open_blocking_channel
+from dev.harness.cluster import Cluster, open_blocking_channel
 from dev.harness.waiting import until
 from quiesce.addresses import split_address, to_internal_address
 from quiesce.errors import InvalidRequest
@@ -37,7 +37,7 @@ WATCH = "/grpc.health.v1.Health/Watch"
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     # Leaked views must last for the whole test.
-    options = {**STABLE_LEADER, "scan-stall": "10m"}
+    options = {"scan-stall": "10m"}
     with Cluster(tmp_path_factory.mktemp("shares"), metrics=True, node_options=options) as running:
         yield running
 

@@ -22,7 +22,7 @@ from google.protobuf import descriptor_pool, message_factory
 from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message import Message
 
-from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.cluster import Cluster
 from dev.harness.protocol import PUBLIC_PACKAGE, list_methods
 from dev.harness.waiting import async_until, until
 from quiesce import Client, create, errors
@@ -76,7 +76,7 @@ _numbers = itertools.count()
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(tmp_path_factory.mktemp("cluster"), node_options=STABLE_LEADER) as running:
+    with Cluster(tmp_path_factory.mktemp("cluster")) as running:
         with running.client() as client:
             make_database(client)
         yield running

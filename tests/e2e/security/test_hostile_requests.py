@@ -20,7 +20,7 @@ from google.protobuf.descriptor_pool import DescriptorPool
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
-from dev.harness.cluster import STABLE_LEADER, Cluster, without_test_certificate
+from dev.harness.cluster import Cluster, without_test_certificate
 from dev.harness.protocol import INTERNAL_PACKAGE, list_methods
 from dev.harness.waiting import async_until
 from quiesce import AsyncClient
@@ -53,7 +53,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     # These tests write the frames of HTTP/2 themselves.
     with (
         without_test_certificate(),
-        Cluster(tmp_path_factory.mktemp("hostile"), metrics=True, node_options=STABLE_LEADER) as cluster,
+        Cluster(tmp_path_factory.mktemp("hostile"), metrics=True) as cluster,
     ):
         with cluster.client() as client:
             client.create_database("d")

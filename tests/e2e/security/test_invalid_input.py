@@ -12,7 +12,7 @@ import grpc
 import pytest
 
 from dev.harness.cli import quiesce, refused
-from dev.harness.cluster import STABLE_LEADER, Cluster, free_ports
+from dev.harness.cluster import Cluster, free_ports
 from dev.harness.paths import WORLD
 from quiesce import Client, Coordinator, errors
 from quiesce.errors import AddressInUse, MalformedExport, QuiesceError, RecordTooLarge, TruncatedExport, UnknownNode
@@ -28,7 +28,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("cluster")
     options = {"repositories": f"unusable={directory}/a-file/below,small={directory}/small"}
     with (
-        Cluster(directory, node_options=STABLE_LEADER, coordinator_options=options) as running,
+        Cluster(directory, coordinator_options=options) as running,
         running.client() as client,
     ):
         make_database(client, 10)

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.cluster import Cluster
 from dev.harness.waiting import until
 from quiesce import Client, create
 from quiesce.addresses import INTERNAL_PORT_OFFSET
@@ -42,7 +42,7 @@ def cluster(certificates: Path, tmp_path_factory: pytest.TempPathFactory) -> Ite
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("QUIESCE_KEY_FILE", str(key))
         patch.setenv("QUIESCE_CERTIFICATES", str(certificates / "daemon"))
-        cluster = Cluster(directory, node_options=options | STABLE_LEADER, coordinator_options=options)
+        cluster = Cluster(directory, node_options=options, coordinator_options=options)
         create_repository(str(cluster.repository), {"cluster": key.read_text()}, 1)
         with cluster:
             with cluster.client() as client:

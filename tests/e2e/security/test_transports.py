@@ -21,7 +21,7 @@ from google.protobuf.descriptor_pool import Default
 from grpc_reflection.v1alpha.reflection_pb2 import ServerReflectionRequest
 from grpc_reflection.v1alpha.reflection_pb2_grpc import ServerReflectionStub
 
-from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.cluster import Cluster
 from dev.harness.waiting import async_until, until
 from quiesce import RID, create
 from quiesce.errors import QuiesceError
@@ -195,7 +195,7 @@ def read_number(record: records_pb2.Record) -> int:
 @pytest.fixture(scope="module", params=["completion-queue", "grpc-aio"])
 def site(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterWithUsers]:
     directory = tmp_path_factory.mktemp("transports")
-    options = {**STABLE_LEADER, "drain-grace": "2s", "max-requests": str(MAX_REQUESTS)}
+    options = {"drain-grace": "2s", "max-requests": str(MAX_REQUESTS)}
     cluster = Cluster(directory, metrics=True, node_options=options)
     site = ClusterWithUsers(cluster, uses_queue=request.param == "completion-queue")
     try:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from dev.harness.archiving import turn_on, wait_until_restorable
-from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.cluster import Cluster
 from dev.harness.standby import open_standby, wait_for_indexes, wait_for_standby
 from quiesce import Client
 from quiesce.records import create
@@ -81,11 +81,10 @@ def compare_sites(primary: Cluster, standby: Cluster) -> None:
 @pytest.mark.long
 def test_standby_has_the_content_id_of_its_primary(tmp_path: Path) -> None:
     source = random.Random(57)
-    # On a busy machine, the write of 10 MiB holds a leader up for longer than the default election timeout.
-    with Cluster(tmp_path / "primary", node_options=STABLE_LEADER) as primary, primary.client() as client:
+    with Cluster(tmp_path / "primary") as primary, primary.client() as client:
         make_database(client)
         turn_on(primary)
-        with open_standby(tmp_path / "standby", str(primary.repository), node_options=STABLE_LEADER) as standby:
+        with open_standby(tmp_path / "standby", str(primary.repository)) as standby:
             for number in range(_ROUNDS):
                 client.database(DATABASE).command("DELETE FROM Person")
                 writers = hammer(client, 1, LONG_PAUSE_S)

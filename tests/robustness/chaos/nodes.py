@@ -30,7 +30,11 @@ class NamespacedCluster(Cluster):
         self.places: dict[int, str] = {}
         self.free_places = list(standby_places or network.places[:-1])
         super().__init__(
-            directory, size=size, coordinator_options=coordinator_options, await_restore=bool(standby_places)
+            directory,
+            size=size,
+            coordinator_options=coordinator_options,
+            await_restore=bool(standby_places),
+            stable_leader=False,
         )
 
     def assign_address(self, node: int) -> str:

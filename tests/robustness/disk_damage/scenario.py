@@ -80,7 +80,7 @@ async def start_scenario(directory: Path, seed: int) -> AsyncIterator[Scenario]:
     """Run three nodes with continuous backup during the block."""
     # A segment has a sixteenth of this size. With the longer log, an older store can often catch up from its own log.
     log_retention = Random(seed).choice(["1MiB", "2MiB"])
-    cluster = Cluster(directory, node_options={"log-retention": log_retention})
+    cluster = Cluster(directory, node_options={"log-retention": log_retention}, stable_leader=False)
     async with contextlib.AsyncExitStack() as resources:
         resources.callback(cluster.kill)
         await asyncio.to_thread(cluster.start)

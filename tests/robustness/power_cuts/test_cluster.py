@@ -101,7 +101,9 @@ class DurabilityRecord:
 def site(machine: Machine, tmp_path: Path) -> Iterator[DurabilityRecord]:
     # The small retention lets `write_bulk` trigger log compaction. With half the default lease, a replica returns to
     # service sooner after an interrupted backup.
-    cluster = Cluster(tmp_path, node_options={"log-retention": "4MiB"}, coordinator_options={"lease": "15s"})
+    cluster = Cluster(
+        tmp_path, node_options={"log-retention": "4MiB"}, coordinator_options={"lease": "15s"}, stable_leader=False
+    )
     for path in (cluster.repository, *map(cluster.data, cluster.nodes)):
         machine.add_disk(path)
     with cluster, cluster.client(timeout_s=5) as writer_client:

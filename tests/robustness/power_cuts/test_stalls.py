@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from dev.harness import archiving
-from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.cluster import Cluster
 from dev.harness.sync_monitor import Sync, SyncMonitor
 from dev.harness.waiting import until
 from quiesce import Client
@@ -97,7 +97,7 @@ def test_clients_wait_for_no_sync_of_housekeeping(
     monkeypatch.setenv("WATCHDOG_USEC", "3000000")
     # With a short log, a node that was down needs a state transfer. With a small reserve, compactions never pause.
     options = {"log-retention": "32MiB", "scrub-period": "20s", "disk-reserve": "64MiB"}
-    cluster = Cluster(tmp_path, node_options=options | STABLE_LEADER)
+    cluster = Cluster(tmp_path, node_options=options)
     for daemon in cluster.nodes.values():
         daemon.add_startup_code(_MARK_THREADS, tmp_path / "startup")
     syncs: list[Sync] = []

@@ -43,8 +43,6 @@ _PRIMARY = "primary"
 _COPY = "copy"
 _OPERATION_TIMEOUT_S = 90
 _CLUSTER_OPERATIONS = (Operation.ARCHIVE, Operation.FULL_BACKUP, Operation.INCREMENTAL_BACKUP, Operation.POLICY_COPY)
-# An election needs 5 to 10 s without a leader.
-_NODE_OPTIONS = {"election-timeout": "5s"}
 # Each chunk wakes the proxy and its client. This is still far below the silence timeout.
 _LINK_CHUNK_S = 0.04
 
@@ -133,7 +131,6 @@ class _Scenario:
         self._cluster = Cluster(
             self._directory / "cluster",
             size=plan.node_count,
-            node_options=_NODE_OPTIONS,
             coordinator_options=options,
         )
         resources.callback(self._cluster.kill)

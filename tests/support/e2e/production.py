@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from dev.harness.cli import Answer, quiesce
-from dev.harness.cluster import RunningCluster, reserve_loopback_subnet
+from dev.harness.cluster import STABLE_ELECTION_TIMEOUT, RunningCluster, reserve_loopback_subnet
 from dev.harness.daemon import Daemon
 from dev.harness.s3_server import LOCKED_BUCKET, S3Server, running_s3
 from dev.harness.waiting import until
@@ -216,10 +216,14 @@ class Production(RunningCluster):
 
 
 @contextmanager
-def open_empty_site(directory: Path, site_class: type[Production] = Production) -> Iterator[Production]:
-    """Run the S3 servers during the block. At its end, all daemons are killed."""
+def open_empty_site(
+    directory: Path, site_class: type[Production] = Production, *, stable_leader: bool = True
+) -> Iterator[Production]:
+    """Run the S3 servers during the block. At its end, all daemons are killed. `stable_leader` is as for `Cluster`."""
     with running_s3(directory / "s3") as s3, running_s3(directory / "offsite", _OFFSITE_CREDENTIALS) as offsite_s3:
         site = site_class(directory, s3, offsite_s3)
+        if stable_leader:
+            site.environment["QUIESCE_NODE_ELECTION_TIMEOUT"] = STABLE_ELECTION_TIMEOUT
         try:
             with running_receiver() as site.alarm_receiver:
                 yield site

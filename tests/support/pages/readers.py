@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from dev.harness.cluster import CREDENTIAL_VARIABLES, STABLE_LEADER, free_port_range, reserve_loopback_subnet
+from dev.harness.cluster import CREDENTIAL_VARIABLES, STABLE_ELECTION_TIMEOUT, free_port_range, reserve_loopback_subnet
 from dev.harness.daemon import SMALL_BALLAST, Daemon
 from dev.harness.paths import ROOT
 from dev.harness.s3_server import running_s3
@@ -70,7 +70,7 @@ class Reader:
             "XDG_CONFIG_HOME": str(directory / "config"),
             "QUIESCE_CLUSTER": ",".join(f"127.0.0.1:{first + node}" for node in (1, 2, 3)),
             "QUIESCE_COORDINATOR": f"127.0.0.1:{first}",
-            "QUIESCE_NODE_ELECTION_TIMEOUT": STABLE_LEADER["election-timeout"],
+            "QUIESCE_NODE_ELECTION_TIMEOUT": STABLE_ELECTION_TIMEOUT,
         }
 
     def follow(self, name: str) -> None:
