@@ -66,6 +66,7 @@ class _FailurePrinter:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    """Print failures in the process that owns the terminal."""
     if not hasattr(config, "workerinput"):
         config.pluginmanager.register(_FailurePrinter(config))
 
