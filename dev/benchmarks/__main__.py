@@ -20,7 +20,6 @@ from dev.benchmarks.cgroups import LimitsUnavailable
 from dev.benchmarks.etcd.cluster import require_etcd
 from dev.benchmarks.go_programs import build_load_generator
 from dev.benchmarks.measure import (
-    OLD_VERSION,
     TRIAL,
     Findings,
     Plan,
@@ -29,7 +28,6 @@ from dev.benchmarks.measure import (
     machine_noise,
     measure_processor_shares,
     read_processor_ticks,
-    require_old_version,
 )
 from dev.benchmarks.postgresql import require_postgresql
 from dev.benchmarks.profile import require_profiler
@@ -43,7 +41,6 @@ PEERS = {
     "postgresql": require_postgresql,
     "orientdb": orientdb_cases.require_orientdb,
     "restic": require_restic,
-    OLD_VERSION: require_old_version,
 }
 CASES_BY_NAME = {case.name: case for case in CASES}
 

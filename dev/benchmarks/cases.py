@@ -18,7 +18,6 @@ from dev.benchmarks import (
     scattered_changes,
     sql_statements,
 )
-from dev.benchmarks.measure import OLD_VERSION
 from dev.benchmarks.summary import NAMES, Case, Row
 from dev.benchmarks.way_back import operations, restores
 
@@ -224,19 +223,13 @@ _RECOVER = Case(
 )
 
 
-def _compare_with_old_version(text: str, kind: str, goal: float | None = None) -> Row:
-    version = f"version {OLD_VERSION}"
-    return Row(text, f"quiesce {kind} restore_s", f"{OLD_VERSION} {kind} restore_s", version, goal)
-
-
 def _compare_memory(text: str, kind: str) -> Row:
     return Row(text, f"quiesce {kind} memory_bytes", f"quiesce {kind} memory_limit_bytes", "documented limit")
 
 
-def _list_restore_rows(text: str, kind: str, speed_goal: float) -> list[Row]:
+def _list_restore_rows(text: str, kind: str) -> list[Row]:
     ours = f"quiesce {kind}"
     return [
-        _compare_with_old_version(text, kind, speed_goal),
         Row(text, f"{ours} restore_s", "postgresql snapshot restore_s", "PostgreSQL, without changes"),
         Row(f"{text}: CPU time of the parent process", f"{ours} parent_s", f"{ours} processor_s", "all processes", 10),
         Row(f"{text}: bytes written", f"{ours} written_bytes", f"{ours} store_bytes", "size of the store", 1 / 1.5),
@@ -248,13 +241,13 @@ _RESTORE = Case(
     "Restores with a unique index",
     restores.measure,
     minutes=18,
-    peers=[OLD_VERSION, "postgresql"],
+    peers=["postgresql"],
     rows=[
-        *_list_restore_rows("Restore of {preloaded_records} records", "snapshot", 1),
-        *_list_restore_rows("`--at end`, with 1 % updated", "updates", 1.2),
-        _compare_with_old_version("`--at end`, with new edges at a further 1 %", "edges"),
-        _compare_with_old_version("Restore of {undo_records} records", "small"),
-        _compare_with_old_version("Restore of {medium_records} records", "medium"),
+        *_list_restore_rows("Restore of {preloaded_records} records", "snapshot"),
+        *_list_restore_rows("`--at end`, with 1 % updated", "updates"),
+        Row("`--at end`, with new edges at a further 1 %, in a single run", "quiesce edges restore_s"),
+        Row("Restore of {undo_records} records", "quiesce small restore_s"),
+        Row("Restore of {medium_records} records", "quiesce medium restore_s"),
         _compare_memory("Peak memory of a process, with a worker for each core", "updates"),
         _compare_memory("Peak memory of a process, with eight workers", "eight workers"),
     ],
@@ -366,14 +359,9 @@ _HOUSEKEEPING = Case(
     "Pauses for checkpoints",
     housekeeping.measure,
     minutes=2,
-    peers=[OLD_VERSION],
     rows=[
         Row(
-            "The applier's pauses for a checkpoint and its removal, with {table_files} table files",
-            "quiesce pause_ms",
-            f"{OLD_VERSION} pause_ms",
-            f"version {OLD_VERSION}",
-            10,
+            "The applier's pauses for a checkpoint and its removal, with {table_files} table files", "quiesce pause_ms"
         ),
         Row(
             f"Longest time without a write as a state transfer starts, with syncs of {housekeeping.SYNC_MS} ms",

@@ -7,14 +7,13 @@ import time
 import urllib.request
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from dev.benchmarks.measure import OLD_VERSION, Findings, Plan, build_old_version
+from dev.benchmarks.measure import Findings, Plan
 from dev.benchmarks.way_back.preloaded import create_nodes, load_store
-from dev.harness.builds import Build
 from dev.harness.cluster import Cluster, set_variables
 from dev.harness.sync_monitor import Sync, SyncMonitor
 from dev.harness.waiting import until
@@ -44,20 +43,11 @@ def measure(plan: Plan, directory: Path) -> Findings:
 
 def _measure_backup_pauses(plan: Plan, directory: Path, findings: Findings) -> None:
     store = _create_store_with_tables(directory, plan.table_files)
-    builds = {"quiesce": Build("this version")}
-    if OLD_VERSION in plan.peers:
-        builds[OLD_VERSION] = build_old_version()
-    with ExitStack() as running:
-        clusters = {}
-        for name, build in builds.items():
-            cluster = Cluster(directory / name, metrics=True)
-            cluster.nodes = {node: build.daemon(daemon) for node, daemon in cluster.nodes.items()}
-            cluster.coordinators = [build.daemon(cluster.coordinator)]
-            create_nodes(cluster, store)
-            clusters[name] = running.enter_context(cluster)
+    cluster = Cluster(directory / "quiesce", metrics=True)
+    create_nodes(cluster, store)
+    with cluster:
         for _ in range(plan.rounds):
-            for name, cluster in clusters.items():
-                findings.add(name, pause_ms=1000 * _measure_longest_pause_s(cluster))
+            findings.add("quiesce", pause_ms=1000 * _measure_longest_pause_s(cluster))
 
 
 def _create_store_with_tables(directory: Path, table_count: int) -> Path:

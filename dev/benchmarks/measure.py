@@ -4,48 +4,24 @@ import asyncio
 import os
 import shutil
 import statistics
-import subprocess
 import tempfile
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
 import click
 
 from dev.benchmarks.estimates import Estimate
-from dev.harness.builds import Build, VersionUnavailable, build_version, read_releases
-from dev.harness.paths import PACKAGE_DIRECTORIES, ROOT
 
-# The last version whose applier linked all files of a checkpoint, and whose restores did most work in one thread.
-OLD_VERSION = "0.6.0"
 OPERATION_TIMEOUT_S = 60.0
 _PROCESSOR_STAT = Path("/proc/stat")
 
 
 class ProgramMissing(Exception):
     """A program that a case needs is not installed. The message says how to install it."""
-
-
-@cache
-def build_old_version() -> Build:
-    """Build the earlier version with which some cases compare. Raises VersionUnavailable."""
-    return build_version(OLD_VERSION, read_releases()[OLD_VERSION].commit)
-
-
-def require_old_version() -> str:
-    """Build the earlier version, and return its name. Raises ProgramMissing."""
-    try:
-        build = build_old_version()
-    except VersionUnavailable as error:
-        raise ProgramMissing(str(error)) from error
-    # This version's modules are compiled beforehand too. Otherwise, each start of the old one would take 0.3 s longer.
-    packages = [build.directory / directory.relative_to(ROOT) for directory in PACKAGE_DIRECTORIES]
-    subprocess.run([build.python, "-m", "compileall", "-q", *packages], check=True)
-    return build.name
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,13 +19,7 @@ Results = Mapping[str, Result]
 # A run is disturbed if other programs, or the host of a virtual machine, take a greater share of the processors.
 MAX_BUSY = 0.1
 MAX_STEAL = 0.05
-NAMES = {
-    "etcd": "etcd",
-    "postgresql": "PostgreSQL",
-    "orientdb": "OrientDB",
-    "restic": "restic",
-    "0.6.0": "Quiesce",
-}
+NAMES = {"etcd": "etcd", "postgresql": "PostgreSQL", "orientdb": "OrientDB", "restic": "restic"}
 _HEADER = ["", "Quiesce", "compared with", "ratio (95 % interval)", "goal", "result"]
 
 
@@ -37,9 +31,10 @@ class Row:
     text: str
     # Names of samples. Each ends with its unit, such as `_s`, `_ms`, `_bytes` or `rate`.
     ours: str
-    theirs: str
+    # None: the row shows only our figure, and has no ratio.
+    theirs: str | None = None
     # What the table calls `theirs`. It may name sizes too.
-    reference: str
+    reference: str = ""
     # The lowest ratio that meets the goal.
     goal: float | None = None
     _: KW_ONLY
@@ -65,8 +60,8 @@ class Case:
 
 
 def estimate_row(row: Row, result: Result | None) -> Estimate | None:
-    """Return the ratio of a row. None: it was not measured."""
-    estimate = _divide_samples(row.ours, row.theirs, result) if result else None
+    """Return the ratio of a row. None: it was not measured, or compares nothing."""
+    estimate = _divide_samples(row.ours, row.theirs, result) if result and row.theirs else None
     return estimate.invert() if estimate and not row.is_rate else estimate
 
 
@@ -126,6 +121,8 @@ def _render_row(row: Row, estimate: Estimate | None, result: Result) -> list[str
     text = format_sizes(row.text, result)
     reference = format_sizes(row.reference, result)
     goal = format_ratio(row.goal) if row.goal else ""
+    if row.theirs is None and row.ours in result["samples"]:
+        return [text, format_median(row.ours, result), "", "", "", ""]
     if estimate is None:
         return [text, "", reference, "", goal, "not measured"]
     ours, theirs = (format_median(name, result) for name in (row.ours, row.theirs))

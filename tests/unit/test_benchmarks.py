@@ -162,6 +162,12 @@ def test_ratio_above_one_is_better_for_costs_and_for_rates() -> None:
     assert "| Gap |  | peer |  | 1.50 | not measured |" in text
 
 
+def test_row_without_a_comparison_shows_only_the_median() -> None:
+    text = render_rows([Row("Time", "our_s"), Row("Gap", "missing_s")], {"our_s": [1, 2, 9]})
+    assert "| Time | 2 s |  |  |  |  |" in text
+    assert "| Gap |  |  |  |  | not measured |" in text
+
+
 @pytest.mark.parametrize(("busy", "steal", "is_marked"), [(0.02, 0.01, False), (0.5, 0, True), (0, 0.08, True)])
 def test_disturbed_run_is_marked(busy: float, steal: float, is_marked: bool) -> None:
     assert ("disturbed run" in render_rows([], {}, busy=busy, steal=steal)) is is_marked

@@ -1,7 +1,6 @@
-"""The case `restore`: restores of one node beside those of version 0.6.0 and of pgBackRest.
+"""The case `restore`: restores of one node, beside those of pgBackRest.
 
-Both versions restore the same repositories, and take turns. A restore is timed from the start of the daemons until a
-lookup through the index has returned the right record.
+A restore is timed from the start of the daemons until a lookup through the index has returned the right record.
 """
 
 import asyncio
@@ -14,12 +13,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 
-from dev.benchmarks.measure import OLD_VERSION, Findings, Plan, build_old_version, cpu_seconds
+from dev.benchmarks.measure import Findings, Plan, cpu_seconds
 from dev.benchmarks.postgresql import PostgresSystem
 from dev.benchmarks.records import CLASS, DATABASE
 from dev.benchmarks.way_back.preloaded import TIMEOUT_S, scatter, start_preloaded_cluster
 from dev.harness import archiving
-from dev.harness.builds import Build
 from dev.harness.cluster import Cluster
 from quiesce import RID
 from quiesce.client import Coordinator
@@ -45,21 +43,16 @@ class _Source:
 async def measure(plan: Plan, directory: Path) -> Findings:
     """Restore snapshots of three sizes, the large one also with archived updates, and once with archived edges."""
     findings = Findings()
-    builds = {"quiesce": Build("quiesce")}
-    if OLD_VERSION in plan.peers:
-        builds[OLD_VERSION] = build_old_version()
 
-    async def restore_with_each_build(kind: str, source: _Source, round_number: int) -> None:
-        # The second restore of a pair may find more of the repository in the page cache.
-        for name in sorted(builds, reverse=round_number % 2 == 1):
-            facts = await asyncio.to_thread(_restore, builds[name], source, directory / "restored")
-            findings.add(f"{name} {kind}", **facts)
+    async def restore(kind: str, source: _Source, workers: int = 0) -> None:
+        facts = await asyncio.to_thread(_restore, source, directory / "restored", workers)
+        findings.add(f"quiesce {kind}", **facts)
 
     # The medium size is just large enough to start workers, which is where they gain least.
     for kind, records in (("small", plan.undo_records), ("medium", plan.medium_records)):
         source = await asyncio.to_thread(_prepare_snapshot, directory / kind, records)
-        for round_number in range(plan.rounds):
-            await restore_with_each_build(kind, source, round_number)
+        for _ in range(plan.rounds):
+            await restore(kind, source)
 
     sources = await asyncio.to_thread(_prepare_archives, directory / "large", plan.preloaded_records)
     async with AsyncExitStack() as stack:
@@ -67,15 +60,14 @@ async def measure(plan: Plan, directory: Path) -> Findings:
         if "postgresql" in plan.peers:
             postgres = await stack.enter_async_context(PostgresSystem(directory / "postgresql", plan.preloaded_records))
             backup = await postgres.back_up(full=True)
-        for round_number in range(plan.long_rounds):
-            await restore_with_each_build("snapshot", sources["snapshot"], round_number)
+        for _ in range(plan.long_rounds):
+            await restore("snapshot", sources["snapshot"])
             if postgres is not None:
                 os.sync()
                 findings.add("postgresql snapshot", restore_s=await postgres.restore(backup, 0))
-            await restore_with_each_build("updates", sources["updates"], round_number)
-    await restore_with_each_build("edges", sources["edges"], 0)
-    facts = await asyncio.to_thread(_restore, builds["quiesce"], sources["edges"], directory / "restored", workers=8)
-    findings.add("quiesce eight workers", **facts)
+            await restore("updates", sources["updates"])
+    await restore("edges", sources["edges"])
+    await restore("eight workers", sources["edges"], workers=8)
     return findings
 
 
@@ -122,8 +114,8 @@ def _link_repository(daemons: Cluster, target: Path) -> Path:
     return target
 
 
-def _restore(build: Build, source: _Source, directory: Path, workers: int = 0) -> dict[str, float]:
-    """Restore into one new node of a version, and return what that has cost."""
+def _restore(source: _Source, directory: Path, workers: int) -> dict[str, float]:
+    """Restore into one new node, and return what that has cost."""
     new = Cluster(
         directory,
         size=1,
@@ -131,11 +123,7 @@ def _restore(build: Build, source: _Source, directory: Path, workers: int = 0) -
         node_options={"restore-workers": str(workers)},
         coordinator_options={"repository": str(source.repository)},
     )
-    node = build.daemon(new.nodes[1])
-    coordinator = build.daemon(new.coordinator)
-    new.nodes = {1: node}
-    new.coordinator = coordinator
-    new.coordinators = [coordinator]
+    node = new.nodes[1]
     peaks: list[int] = []
     os.sync()
     began_s = time.perf_counter()

@@ -29,10 +29,9 @@ def test_benchmark_measures_all_its_goals(case: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_restore_benchmark_runs_without_its_peers(tmp_path: Path) -> None:
-    options = ["--trial", "--rounds=1", "--without=0.6.0", "--without=postgresql", f"--directory={tmp_path}"]
+def test_restore_benchmark_runs_without_its_peer(tmp_path: Path) -> None:
+    options = ["--trial", "--rounds=1", "--without=postgresql", f"--directory={tmp_path}"]
     command = [sys.executable, "-m", "dev.benchmarks", "restore", *options]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr
-    # Only the two comparisons with the earlier version have a goal and need a peer.
-    assert ", 2 not measured" in result.stdout
+    assert ", 0 not measured" in result.stdout
