@@ -62,21 +62,11 @@ def test_one_seed_keeps_the_invariants() -> None:
 
 
 def trace(seed: int, hash_seed: int, project_root: Path) -> str:
-    command = [
-        sys.executable,
-        "-m",
-        "tests.robustness.simulation",
-        "--first",
-        str(seed),
-        "--seeds",
-        "1",
-        "--steps",
-        "1500",
-        "--trace",
-    ]
+    options = ["--seed", str(seed), "--count", "1", "--steps", "1500", "--trace"]
+    command = [sys.executable, "-m", "tests.robustness", "simulation", *options]
     environment = {**os.environ, "PYTHONHASHSEED": str(hash_seed), "PYTHONPATH": str(project_root)}
     done = subprocess.run(command, cwd=project_root, env=environment, capture_output=True, text=True, check=True)
-    return done.stdout.rpartition("1 seeds in ")[0]
+    return done.stdout.partition("\nAfter ")[0]
 
 
 @pytest.mark.extended

@@ -1,9 +1,8 @@
-import ast
-
 import pytest
 
 from tests.robustness.mutants.catalog import MUTANTS
 from tests.robustness.mutants.mutant import DoesNotApply, Mutant
+from tests.robustness.mutants.runner import find_inapplicable
 
 SOURCE = """
 class Log:
@@ -28,12 +27,9 @@ def test_names_are_unique():
     assert len({one.name for one in MUTANTS}) == len(MUTANTS)
 
 
-def test_catalog_quotes_whole_expressions_or_statements():
-    """A single fragment would keep `make test-mutants` from starting, and CI does not run that suite."""
-    for entry in MUTANTS:
-        for original, replacement in entry.changes.items():
-            ast.parse(original, filename=entry.name)
-            ast.parse(replacement, filename=entry.name)
+def test_each_mutant_applies_to_the_current_code():
+    """CI does not run the suite, so this test tells the author of a change to adapt the mutants that quote it."""
+    assert find_inapplicable(MUTANTS) == []
 
 
 def test_expressions_and_statements_are_replaced_at_once_whatever_their_formatting():

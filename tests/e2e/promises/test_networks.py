@@ -1,12 +1,13 @@
-"""A sample of the generated links of tests/robustness/slow_networks. `make test-slow-networks` runs 200 seeds."""
+"""A sample of the generated links of tests/robustness/slow_networks. The whole suite runs 200 seeds."""
 
 from dataclasses import replace
 
 import pytest
 
 from dev.harness.s3_server import find_minio
+from tests.robustness.jobs import run_in_jobs
 from tests.robustness.slow_networks.plans import STALL_TIMEOUT_S, Operation, draw_plan
-from tests.robustness.slow_networks.runner import PASSED, run_seeds
+from tests.robustness.slow_networks.runner import run_plans
 
 SEED = 7309
 # Long enough for a very busy machine, and still shorter than the upload of the full backup.
@@ -25,7 +26,7 @@ def test_long_work_finishes_over_a_slow_and_interrupted_link() -> None:
     assert plan.is_encrypted
 
     # In a job, the proxy and MinIO do not compete with the other tests for one share of the processors.
-    counts = run_seeds([plan], job_count=1)
+    [result] = run_in_jobs(run_plans, [plan], job_count=1)
 
-    assert counts[PASSED], "the output shows the steps and the error"
-    assert counts["outages"]
+    assert result.failure is None, result.failure
+    assert result.counts["outages"]

@@ -87,7 +87,7 @@ def run_history(seed: int) -> Counter[str]:
             for checker in checkers:
                 checker.check_all()
         except Exception as error:
-            error.add_note(f"Repeat it: make test-backup-histories SEED={seed} SEEDS=1\nSteps: {' '.join(steps)}")
+            error.add_note(f"Steps of seed {seed}: {' '.join(steps)}")
             error.add_note(f"Damaged: {[site.damaged for site in world.sites]}. Wrong clocks: {world.excursions}")
             raise
     return sum((checker.answers for checker in checkers), Counter(steps))

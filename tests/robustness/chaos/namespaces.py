@@ -9,8 +9,6 @@ import subprocess
 import sys
 from collections.abc import Sequence
 
-# The exit code that automake and other tools treat as "skipped".
-NO_NAMESPACES = 77
 # With a user namespace for normal users, or without one for root if the kernel forbids user namespaces.
 _WAYS = (["unshare", "--user", "--map-root-user", "--net", "--mount"], ["unshare", "--net", "--mount"])
 

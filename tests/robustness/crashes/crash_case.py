@@ -60,6 +60,9 @@ class CrashCase:
     named: bool = False
     on_learner: bool = False
 
+    def __str__(self) -> str:
+        return f"{self.label} at {self.point}"
+
     @property
     def label(self) -> str:
         """The victim, and how it ends."""

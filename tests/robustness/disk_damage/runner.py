@@ -1,25 +1,20 @@
-"""Runs series of cases in several processes, because a case mostly waits, and prints their outcomes."""
+"""Runs series of cases, each series on one cluster, and prints a table of their outcomes."""
 
 import asyncio
-import contextlib
-import shutil
-import signal
-import tempfile
+import itertools
 import time
-import traceback
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from concurrent.futures import ProcessPoolExecutor
-from multiprocessing import get_context
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from dev.harness.cluster import set_variables, use_test_certificate
-from dev.harness.daemon import Daemon
-from dev.harness.launcher import MEMTABLE_VARIABLE, Launcher
-from quiesce_core.base.parent_death import set_parent_death_signal
-from tests.robustness.disk_damage.cases import Case
+from dev.harness.launcher import MEMTABLE_VARIABLE
+from tests.robustness.daemons import keep_directory_on_failure, prepare_daemons
+from tests.robustness.disk_damage.cases import Case, draw_case
 from tests.robustness.disk_damage.files import Damage, Target
 from tests.robustness.disk_damage.scenario import STEPS_FILE, Outcome, start_scenario
+from tests.robustness.jobs import CaseResult, Report
+from tests.robustness.suite import ExitCode, Options, Suite
+from tests.robustness.summary import Summary, format_seeds, select_seed
 
 # The cases of a series share a cluster, whose start costs as much as several cases.
 _MAX_SERIES_CASES = 25
@@ -27,68 +22,43 @@ _MAX_SERIES_CASES = 25
 _MEMTABLE_BYTES = 256 << 10
 _SHOWN_STEPS = 12
 
-Outcomes = dict[Case, Outcome]
+
+def _run(options: Options) -> ExitCode:
+    summary = Summary(options)
+    cases = map(draw_case, options.seeds)
+    results = summary.run_cases(format_seeds(options.seeds), _run_series, cases, lambda case: select_seed(case.seed))
+    print(_format_table({result.case: _read_outcome(result) for result in results}))
+    return summary.finish()
 
 
-def run_cases(cases: Sequence[Case], job_count: int) -> Outcomes:
-    """Run the cases, and print a line for each."""
-    length = min(_MAX_SERIES_CASES, -(-len(cases) // job_count))
-    series = [cases[first : first + length] for first in range(0, len(cases), length)]
-    with ProcessPoolExecutor(job_count, get_context("spawn"), max_tasks_per_child=1) as jobs:
-        return {case: outcome for outcomes in jobs.map(_run_series, series) for case, outcome in outcomes.items()}
+def _run_series(cases: Iterator[Case], report: Report[Case]) -> None:
+    with prepare_daemons(**{MEMTABLE_VARIABLE: str(_MEMTABLE_BYTES)}), keep_directory_on_failure("damage") as directory:
+        (directory / STEPS_FILE).touch()
+        try:
+            asyncio.run(_run_on_new_cluster(itertools.islice(cases, _MAX_SERIES_CASES), report, directory))
+        except Exception as error:
+            steps = (directory / STEPS_FILE).read_text().splitlines()[-_SHOWN_STEPS:]
+            error.add_note("\n  ".join(["The last steps:", *steps]))
+            raise
 
 
-def _run_series(cases: Sequence[Case]) -> Outcomes:
-    set_parent_death_signal(signal.SIGKILL)
-    outcomes: Outcomes = {}
-    with _prepare_launcher(), asyncio.Runner() as runner:
-        while remaining_cases := cases[len(outcomes) :]:
-            outcomes |= runner.run(_run_until_failure(remaining_cases))
-    return outcomes
+async def _run_on_new_cluster(cases: Iterator[Case], report: Report[Case], directory: Path) -> None:
+    """Run the cases, and check the archive. A wrong archive counts as a failure of the last case."""
+    first_case = next(cases)
+    async with start_scenario(directory, first_case.seed) as scenario:
+        for case in itertools.chain([first_case], cases):
+            began_s = time.monotonic()
+            outcome_name = (await scenario.run_case(case)).name.lower()
+            remark = f"Seed {case.seed}, {time.monotonic() - began_s:.0f} s: {case}: {outcome_name}"
+            report(CaseResult(case, Counter([outcome_name]), remark))
+        await scenario.check_archive()
 
 
-@contextlib.contextmanager
-def _prepare_launcher() -> Iterator[None]:
-    with tempfile.TemporaryDirectory() as directory:
-        use_test_certificate(Path(directory) / "certificates")
-        variables = {
-            # A context of the user would lead the commands to another cluster.
-            "XDG_CONFIG_HOME": directory,
-            # A coordinator that is killed leaves its temporary files.
-            "TMPDIR": directory,
-            MEMTABLE_VARIABLE: str(_MEMTABLE_BYTES),
-        }
-        with set_variables(**variables), contextlib.closing(Launcher()) as Daemon.launcher:
-            yield
+def _read_outcome(result: CaseResult[Case]) -> Outcome:
+    return next((outcome for outcome in Outcome if result.counts[outcome.name.lower()]), Outcome.FAILED)
 
 
-async def _run_until_failure(cases: Sequence[Case]) -> Outcomes:
-    """Run cases on a new cluster. A wrong archive counts as a failure of the last case."""
-    case = cases[0]
-    directory = Path(tempfile.mkdtemp(prefix=f"quiesce-damage-{case.seed}-"))
-    (directory / STEPS_FILE).touch()
-    outcomes: Outcomes = {}
-    try:
-        async with start_scenario(directory, case.seed) as scenario:
-            for case in cases:
-                began_s = time.monotonic()
-                outcomes[case] = await scenario.run_case(case)
-                print(
-                    f"Seed {case.seed}, {time.monotonic() - began_s:.0f} s: {case}: {outcomes[case].name.lower()}",
-                    flush=True,
-                )
-            await scenario.check_archive()
-    except Exception:  # noqa: BLE001 - the remaining cases get a new cluster
-        outcomes[case] = Outcome.FAILED
-        steps = (directory / STEPS_FILE).read_text().splitlines()[-_SHOWN_STEPS:]
-        advice = f"The logs are in {directory}. To see it again: make test-disk-damage SEED={case.seed} SEEDS=1"
-        print(f"Seed {case.seed} FAILED: {case}", *steps, traceback.format_exc(), advice, sep="\n", flush=True)
-    else:
-        shutil.rmtree(directory)
-    return outcomes
-
-
-def format_table(outcomes: Outcomes) -> str:
+def _format_table(outcomes: Mapping[Case, Outcome]) -> str:
     """Return the number of each outcome by kind of file and damage, and the totals."""
     counts = Counter((case.target, case.damage, outcome) for case, outcome in outcomes.items())
 
@@ -104,3 +74,6 @@ def format_table(outcomes: Outcomes) -> str:
     totals = Counter(outcomes.values())
     lines += [f"{totals[outcome]:5} {outcome}" for outcome in Outcome]
     return "\n".join(lines)
+
+
+SUITE = Suite(_run, {"seed": 0, "count": 500, "jobs": 4, "max_failures": 5})

@@ -2,7 +2,7 @@
 
 from tests.robustness.mutants.mutant import Mutant
 
-_SIMULATION = "tests.robustness.simulation --first 1 --seeds 200 --failures 1"
+_SIMULATION = "tests.robustness simulation --seed 1 --count 200 --max-failures 1"
 _POWER_CUTS = "pytest tests/robustness/power_cuts"
 _SYNC_AUDIT = f"{_POWER_CUTS}/test_commands.py::test_everything_is_synced"
 _STALE_CACHE = "pytest tests/integration/coordinator/test_system_cache.py"

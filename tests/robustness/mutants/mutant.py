@@ -24,7 +24,7 @@ class Mutant:
     `pass` removes a statement. Formatting and comments do not matter, but each must occur exactly once in the function:
     if it occurs twice, write more of what surrounds it.
 
-    `kill` follows `python -m` in the command that must fail: `pytest` or `tests.robustness.simulation`, with arguments.
+    `kill` follows `python -m` in the command that must fail: `pytest` or `tests.robustness simulation`, with arguments.
     """
 
     name: str
@@ -32,6 +32,9 @@ class Mutant:
     kill: str
     where: str
     changes: dict[str, str]
+
+    def __str__(self) -> str:
+        return self.name
 
     @property
     def path(self) -> Path:

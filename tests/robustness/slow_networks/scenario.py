@@ -64,7 +64,6 @@ def run_seed(plan: Plan, s3: S3Server, directory: Path) -> Counter[str]:
         scenario.run()
     except Exception as error:
         error.add_note("\n".join(scenario.steps))
-        error.add_note(f"The logs are in {directory}. Repeat it: make test-slow-networks SEED={plan.seed} SEEDS=1")
         raise
     finally:
         (directory / "history.txt").write_text("\n".join(scenario.steps) + "\n")

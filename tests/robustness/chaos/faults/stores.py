@@ -18,7 +18,7 @@ _FATAL_DAMAGES = (
     (Target.CURRENT, Damage.ZEROED),
 )
 # These may look like a crash, or hit a file that is no longer needed.
-# Damage inside a table is left to `make test-disk-damage`,
+# Damage inside a table is left to the suite disk-damage,
 # because it can stay hidden until the next scrub, and another node would be damaged by then.
 _OTHER_DAMAGES = (
     (Target.MANIFEST, Damage.TAIL_CUT),

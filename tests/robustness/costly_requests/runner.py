@@ -1,4 +1,4 @@
-"""Searches for the requests that take the most processor time on a node. Exit code 1: one is above the goal."""
+"""Searches for the requests that take the most processor time on a node."""
 
 import argparse
 import asyncio
@@ -6,7 +6,6 @@ import gc
 import itertools
 import random
 import signal
-import sys
 import tempfile
 import time
 from dataclasses import dataclass, replace
@@ -18,6 +17,7 @@ from quiesce_core.schema import write_budget
 from quiesce_node.state import commands
 from tests.robustness.costly_requests.cases import GROUPS, KNOWN_CASES, READS, Case
 from tests.robustness.costly_requests.graph_cases import KNOWN_GRAPH_CASES, GraphCase
+from tests.robustness.suite import ExitCode, Options, Suite, positive_number
 from tests.support.nodes.changes import set_change_log
 from tests.support.nodes.entries import Replica, entry
 from tests.support.nodes.records_node import FakeCallContext, FakeRecordsNode, InlineExecutor
@@ -121,36 +121,37 @@ def _propose_case(rng: random.Random, results: list[Measurement]) -> AnyCase:
     return parent.case.mutate(rng, rng.randint(1, 2))
 
 
-def main() -> int:
+def _add_options(parser: argparse.ArgumentParser) -> None:
+    goal_help = "the processor time that no request may exceed (default: 2)"
+    parser.add_argument("--goal", type=positive_number, default=2, metavar="SECONDS", help=goal_help)
+
+
+def _run(options: Options) -> ExitCode:
     """Measure the known cases, then search until the time is over."""
-    parser = argparse.ArgumentParser(prog="python -m tests.robustness.costly_requests", description=__doc__)
-    parser.add_argument("--minutes", type=float, default=3, help="processor time of the search")
-    parser.add_argument("--seed", type=int, default=random.randrange(1_000_000))
-    parser.add_argument("--goal", type=float, default=2, help="seconds that no request may exceed")
-    arguments = parser.parse_args()
-    print(f"seed {arguments.seed}")
+    print(f"costly-requests: seed {options.seed}")
     signal.signal(signal.SIGPROF, _give_up)
-    rng = random.Random(arguments.seed)
+    rng = random.Random(options.seed)
     results = list[Measurement]()
     tried = set[AnyCase]()
     generated = (_propose_case(rng, results) for _ in itertools.takewhile(
-        lambda _: time.process_time() < 60 * arguments.minutes, itertools.count()
+        lambda _: time.process_time() < 60 * options.minutes, itertools.count()
     ))  # fmt: skip
     for case in itertools.chain((case.fit() for case in _KNOWN_CASES), generated):
         if case not in tried and (result := measure(case)) is not None:
-            if result.seconds > arguments.goal:
+            if result.seconds > options.goal:
                 # Other work on the machine can double a processor time.
                 print(result, "is measured again")
                 result = min(result, measure(case) or result, key=lambda attempt: attempt.seconds)
             results.append(result)
-            print(result, flush=True)
+            print(result)
+            if result.seconds > options.goal:
+                print(f"FAILED: this request took more than {options.goal:g} s.\n{options.format_advice()}")
         tried.add(case)
     results.sort(key=lambda result: -result.seconds)
     for group in _GROUPS:
         members = [result for result in results if result.case.group == group]
         print(f"\nThe worst {group} of {len(members)}:", *members[:3], sep="\n")
-    return int(results[0].seconds > arguments.goal)
+    return ExitCode.FAILED if results[0].seconds > options.goal else ExitCode.PASSED
 
 
-if __name__ == "__main__":
-    sys.exit(main())
+SUITE = Suite(_run, {"seed": None, "minutes": 2}, _add_options)

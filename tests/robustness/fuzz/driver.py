@@ -1,9 +1,8 @@
-"""Run one fuzz target: `python -m tests.robustness.fuzz TARGET`.
+"""The process that fuzzes one target. `runner` starts it, because libFuzzer must be preloaded, and never returns.
 
-`make test-fuzz` builds the instrumented library first.
+This module must not import the product, which would load the native module without instrumentation.
 """
 
-import argparse
 import importlib
 import importlib.util
 import os
@@ -11,34 +10,26 @@ import sys
 import time
 
 from dev.harness.paths import ROOT
-from tests.robustness.fuzz import TARGETS
 
 BUILD = ROOT / "build" / "fuzz"
+LIBRARY = BUILD / "release" / "lib_native.so"
 _MAX_INPUT_BYTES = 4_096
 # Processor time. The slowest pattern that is accepted takes a tenth of this in the instrumented library.
 _MAX_INPUT_S = 1.0
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("target", choices=TARGETS)
-    parser.add_argument("--seconds", type=float, default=300, help="processor time (default: 300)")
-    arguments = parser.parse_args()
-
-    # The instrumented library calls libFuzzer, so the process must have that before it loads the library.
-    runtime = str(BUILD / "python" / "ubsan_with_fuzzer.so")
-    if os.environ.get("LD_PRELOAD") != runtime:
-        os.execve(sys.executable, sys.orig_argv, os.environ | {"LD_PRELOAD": runtime})  # noqa: S606
+def main(target_name: str, seconds: float, input_file: str | None = None) -> None:
+    """Fuzz for `seconds` of processor time, or check only `input_file`."""
     sys.path.append(str(BUILD / "python"))
     atheris = importlib.import_module("atheris")
     _load_instrumented_library()
-    target = importlib.import_module(f"tests.robustness.fuzz.{arguments.target}")
+    target = importlib.import_module(f"tests.robustness.fuzz.{target_name}")
 
-    corpus = BUILD / "corpus" / arguments.target
+    corpus = BUILD / "corpus" / target_name
     corpus.mkdir(parents=True, exist_ok=True)
     for number, seed in enumerate(target.SEEDS):
         (corpus / f"seed-{number}").write_bytes(seed)
-    end_s = time.process_time() + arguments.seconds
+    end_s = time.process_time() + seconds
     count = 0
     slowest = (0.0, b"")
 
@@ -57,16 +48,15 @@ def main() -> None:
 
     options = [
         f"-max_len={_MAX_INPUT_BYTES}",
-        f"-artifact_prefix={BUILD}/{arguments.target}-",
+        f"-artifact_prefix={BUILD}/{target_name}-",
         "-report_slow_units=1200",
     ]
-    atheris.Setup([sys.argv[0], *options, str(corpus)], check_and_measure)
+    atheris.Setup([sys.argv[0], *options, input_file or str(corpus)], check_and_measure)
     atheris.Fuzz()
 
 
 def _load_instrumented_library() -> None:
-    path = BUILD / "release" / "lib_native.so"
-    spec = importlib.util.spec_from_file_location("quiesce_core._native", path)
+    spec = importlib.util.spec_from_file_location("quiesce_core._native", LIBRARY)
     assert spec is not None
     assert spec.loader is not None
     sys.modules[spec.name] = module = importlib.util.module_from_spec(spec)
@@ -74,4 +64,4 @@ def _load_instrumented_library() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    main(sys.argv[1], float(sys.argv[2]), *sys.argv[3:])
