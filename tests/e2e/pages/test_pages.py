@@ -21,7 +21,7 @@ FIXTURES: dict[str, Callable[[Path], AbstractContextManager[Reader]]] = {
     "site": partial(open_site_reader, installed=False),
     "production": open_site_reader,
 }
-# The README and the guides to restores and recoveries run the same commands in CI.
+# In CI, the README and the guides to backups, restores and recoveries run the tutorial's commands.
 MARKS = {"tutorial": [pytest.mark.long]}
 PAGES = [
     pytest.param(str(page.relative_to(ROOT)), fixture, id=page.stem, marks=MARKS.get(page.stem, []))

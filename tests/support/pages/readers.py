@@ -285,6 +285,12 @@ class LoopbackReader(Reader):
         # The page's commands find the cluster through the context that `quiesce init` writes.
         del self._environment["QUIESCE_CLUSTER"]
         del self._environment["QUIESCE_COORDINATOR"]
+        # The page must activate the virtual environment itself, as in a clone.
+        del self._exported["PATH"]
+        programs = str(Path(sys.executable).parent)
+        self._environment["PATH"] = os.pathsep.join(path for path in os.get_exec_path() if path != programs)
+        (directory / ".venv").symlink_to(sys.prefix)
+        (directory / "dev").symlink_to(ROOT / "dev")
         self._log = directory / "shell.log"
         with self._log.open("ab") as log:
             self._shell = subprocess.Popen(
@@ -305,8 +311,6 @@ class LoopbackReader(Reader):
             os.killpg(self._shell.pid, signal.SIGKILL)
 
     def _localize(self, text: str) -> str:
-        # The web server's default address is outside this run's subnet, where another test may be using it.
-        text = text.replace("quiesce web ", "quiesce web --listen 127.0.0.1:2480 ")
         return text.replace("127.0.0.", f"{self._subnet}.")
 
     def _list_shown_values(self) -> dict[str, str]:
