@@ -5,17 +5,22 @@ The client library only reads this file: see `quiesce.contexts`.
 
 import msgspec
 
-from quiesce.contexts import Contexts, encode_contexts, get_contexts_path, read_contexts
+from quiesce.contexts import Contexts, get_contexts_path, read_contexts, read_contexts_file
 from quiesce_core.base.durable_files import write_user_file
+from quiesce_core.base.unknown_fields.codec import TolerantCodec
 
 
 def write_contexts(contexts: Contexts) -> None:
     """Replace the file atomically and durably. Only the user can read it, because it contains tokens.
 
+    The fields that a later version has added are kept, in the file and in each context that still exists.
+
     Raises:
-        FileUnusable: the file cannot be written.
+        FileUnusable: the file cannot be written, or the existing file is invalid or has another format.
     """
-    write_user_file(get_contexts_path(), encode_contexts(contexts), secret=True, replace=True)
+    document = TolerantCodec(Contexts).encode(contexts, read_contexts_file().document)
+    content = msgspec.json.format(msgspec.json.encode(document), indent=2) + b"\n"
+    write_user_file(get_contexts_path(), content, secret=True, replace=True)
 
 
 def store_token(context_name: str, token: str, cluster_id: str = "") -> None:

@@ -3,6 +3,8 @@
 Contexts are stored in one file per user, which `quiesce context` and `quiesce users login` modify. Commands that are
 run without addresses use the current context. A client without explicit credentials, even in an application, uses the
 credentials of the context that matches its address.
+
+Fields that a later version has added to the file are ignored, unless they look like a mistake that would disable TLS.
 """
 
 from __future__ import annotations
@@ -10,19 +12,21 @@ from __future__ import annotations
 import json
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
 if TYPE_CHECKING:
     from quiesce.errors import FileUnusable
 
-# The file stores `verify_host` as a prefix of `ca`, because version 0.6.0 rejects a file with an unknown field. That
-# version keeps the prefix when it rewrites the file, and refuses such a context instead of connecting without TLS.
+# The version of the file's format, in its field `format`. It rises only for a change that a reader must not ignore. A
+# file without the field has format 1, and that format is written without the field, because version 0.7.0 rejects it.
+CONTEXTS_FORMAT = 1
+# Format 1 has two forms of `verify_host`: the field, and this prefix of `ca`, which version 0.7.0 writes.
 _VERIFY_HOST_PREFIX = "verify-host:"
 
 
-class ClusterContext(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class ClusterContext(msgspec.Struct, frozen=True):
     """The addresses and credentials of one cluster."""
 
     cluster: str
@@ -63,7 +67,7 @@ LOCAL = "local"
 _LOCAL_CONTEXT = ClusterContext(cluster="127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103", coordinator="127.0.0.1:7100")
 
 
-class Contexts(msgspec.Struct, forbid_unknown_fields=True):
+class Contexts(msgspec.Struct):
     """The contents of the contexts file."""
 
     # Empty if the user has not selected a context, in which case commands use `local`.
@@ -88,6 +92,13 @@ class Contexts(msgspec.Struct, forbid_unknown_fields=True):
         return self.get_all()[name]
 
 
+class ContextsFile(NamedTuple):
+    """The contexts, and the JSON document that they were read from, which includes the unknown fields."""
+
+    contexts: Contexts
+    document: dict[str, Any]
+
+
 def get_contexts_path() -> Path:
     """Return the path of the contexts file."""
     directory = Path(os.environ.get("XDG_CONFIG_HOME", ""))
@@ -102,13 +113,22 @@ def read_contexts() -> Contexts:
 
     Raises:
         FileUnusable: the file cannot be read or is invalid. For a syntax error, the message includes the line.
+        ContextsFormatUnsupported: the file has the format of another version.
     """
+    return read_contexts_file().contexts
+
+
+def read_contexts_file() -> ContextsFile:
+    """Like `read_contexts`, for a caller that will rewrite the file."""
     file = get_contexts_path()
     try:
-        contexts = msgspec.convert(json.loads(file.read_text(encoding="utf-8")), Contexts)
+        document = msgspec.convert(json.loads(file.read_text(encoding="utf-8")), dict[str, Any])
+        _check_format(file, document.pop("format", 1))
+        contexts = msgspec.convert(document, Contexts)
+        _check_unknown_fields(document)
     except FileNotFoundError, NotADirectoryError:
         # NotADirectoryError occurs for the many system users whose home directory is /dev/null.
-        return Contexts()
+        return ContextsFile(Contexts(), {})
     except OSError as error:
         raise _build_file_error(file, error.strerror or str(error)) from None
     except json.JSONDecodeError as error:
@@ -122,16 +142,39 @@ def read_contexts() -> Contexts:
         if context.ca.startswith(_VERIFY_HOST_PREFIX):
             ca = context.ca.removeprefix(_VERIFY_HOST_PREFIX)
             contexts.contexts[name] = msgspec.structs.replace(context, ca=ca, verify_host=True)
-    return contexts
+    return ContextsFile(contexts, document)
 
 
-def encode_contexts(contexts: Contexts) -> bytes:
-    """Return the content of the contexts file."""
-    document = msgspec.to_builtins(contexts)
-    for context in document["contexts"].values():
-        if context.pop("verify_host"):
-            context["ca"] = _VERIFY_HOST_PREFIX + context["ca"]
-    return msgspec.json.format(msgspec.json.encode(document), indent=2) + b"\n"
+def _check_format(file: Path, file_format: object) -> None:
+    if type(file_format) is not int or file_format != CONTEXTS_FORMAT:
+        from quiesce.errors import ContextsFormatUnsupported
+
+        raise ContextsFormatUnsupported(file=file, format=json.dumps(file_format), supported=CONTEXTS_FORMAT)
+
+
+def _check_unknown_fields(document: dict[str, Any]) -> None:
+    """Raise ValueError for an unknown field that is probably a mistake, because ignoring it could disable TLS."""
+    _check_spelling(document, Contexts, "the file")
+    for name, fields in document.get("contexts", {}).items():
+        _check_spelling(fields, ClusterContext, f"context `{name}`")
+        # Every version writes `ca`, even if it is empty. So a person wrote this context, and may mean `ca`.
+        unknown_names = [field for field in fields if field not in ClusterContext.__struct_fields__]
+        if unknown_names and "ca" not in fields:
+            raise ValueError(
+                f"context `{name}` has the unknown field `{unknown_names[0]}`, but no field `ca`. Set `ca` to the path "
+                "of the CA certificate, or to an empty string if there is none"
+            )
+
+
+def _check_spelling(fields: dict[str, Any], struct: type[msgspec.Struct], place: str) -> None:
+    def normalize(name: str) -> str:
+        return "".join(filter(str.isalnum, name.lower()))
+
+    known_names = {normalize(name): name for name in struct.__struct_fields__}
+    for name in fields:
+        known_name = known_names.get(normalize(name), name)
+        if name != known_name:
+            raise ValueError(f"{place} has the unknown field `{name}`. Its correct spelling is `{known_name}`")
 
 
 def find_context_by_address(addresses: str, selected_name: str = "") -> tuple[str, ClusterContext] | None:

@@ -4,11 +4,10 @@ import re
 
 from dev.harness.paths import ROOT
 from quiesce.v1.databases_pb2 import Database
-from quiesce_coordinator.cluster_state.job_store import JOB_CLASS_NAMES
-from quiesce_core.schema.system import POLICY, PROTECTION
 from quiesce_core.snapshot.omissions import NEVER_INCLUDED
 from quiesce_node.store import engine, keys
 from quiesce_node.store.metadata import StoreState
+from tests.support.coordinator.documents import find_document_classes
 
 
 def documented_rows() -> list[list[str]]:
@@ -18,19 +17,12 @@ def documented_rows() -> list[list[str]]:
 
 
 def names_in_code() -> set[str]:
-    sources = "".join(path.read_text() for path in (ROOT / "coordinator").rglob("*.py"))
-    system_classes = {
-        POLICY,
-        PROTECTION,
-        *JOB_CLASS_NAMES.values(),
-        *re.findall(r'(?:define_json_class|DocumentClass)\(\s*(?:name=)?"(\w+)"', sources),
-    }
     return {
         *(name for name, value in vars(engine).items() if isinstance(value, str) and value in engine.FAMILIES),
         *(name for name, value in vars(keys).items() if isinstance(value, bytes)),
         *(f"StoreState.{name}" for name in StoreState.__struct_fields__),
         *(f"Database.{field.name}" for field in Database.DESCRIPTOR.fields),
-        *(f"system.{name}" for name in system_classes),
+        *(f"system.{name}" for name in find_document_classes()),
     }
 
 

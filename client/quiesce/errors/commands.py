@@ -1,12 +1,21 @@
 """Errors about the options and contexts of the `quiesce` command."""
 
 from quiesce.errors.base import QuiesceError, Status
-from quiesce.errors.common import InvalidRequest, NotApplied
+from quiesce.errors.common import FileUnusable, InvalidRequest, NotApplied
 
 
 class UnknownContext(QuiesceError, status=Status.NOT_FOUND):
     template = (
         "There is no context `{context}`. Available contexts: {known}. To add one, see `quiesce context add --help`."
+    )
+
+
+class ContextsFormatUnsupported(FileUnusable):
+    """Another version of Quiesce wrote the contexts file, in a format that this version could misread."""
+
+    template = (
+        "The contexts file {file} has format {format}, but this version of Quiesce supports only format {supported}. "
+        "The file was not changed. Upgrade Quiesce, or set XDG_CONFIG_HOME to another directory to use a separate file."
     )
 
 

@@ -5,11 +5,10 @@ concurrency control: a write fails if another process has changed the document s
 """
 
 import contextlib
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-import msgspec
 import structlog
 
 from quiesce import records
@@ -26,7 +25,9 @@ from quiesce.errors import (
     wrap_errors_after_change,
 )
 from quiesce.records import RID, RawRecord, RecordKind
+from quiesce.records.decoding import decode_document
 from quiesce.v1.records_pb2 import Operation
+from quiesce_coordinator.cluster_state.document_classes import DocumentClass, DocumentFields
 from quiesce_core.schema.system import SYSTEM, build_document_class_changes
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.server.system_cache import scan_system_class
@@ -44,43 +45,21 @@ class StoredDocument[Value]:
     rid: RID
     version: int
     value: Value
+    # The record's content at `version`. Unlike `value`, it includes the fields that only a later version knows.
+    body: bytes = field(repr=False)
     # The value of a write that received no response, and so may or may not be stored.
     unconfirmed_value: Value | None = None
 
+    def decode_fields(self) -> DocumentFields:
+        """Return the fields of the record."""
+        return decode_document(self.body)
 
-@dataclass(frozen=True, slots=True)
-class DocumentClass[Value]:
-    """Describes how values of one type are stored as documents.
-
-    Args:
-        name: the class name in the system database.
-        key: the name of the field that uniquely identifies a document.
-        encode: converts a value to document fields.
-        decode: converts document fields to a value. Raises QuiesceError, KeyError, TypeError or ValueError if the
-            document is malformed.
-    """
-
-    name: str
-    key: str
-    encode: Callable[[Value], dict[str, Any]]
-    decode: Callable[[Mapping[str, Any]], Value]
-
-
-def define_json_class[Value](
-    name: str, type_: type[Value], get_key: Callable[[Value], str], *, key: str = "id"
-) -> DocumentClass[Value]:
-    """Return a class whose documents contain the key, and the whole value as JSON in the field `name.lower()`.
-
-    Coordinators of different versions read each other's documents: unknown fields are ignored, and missing fields get
-    their defaults.
-    """
-    field = name.lower()
-    return DocumentClass(
-        name,
-        key,
-        encode=lambda value: {key: get_key(value), field: msgspec.json.encode(value).decode()},
-        decode=lambda document: msgspec.json.decode(str(document[field]), type=type_),
-    )
+    def set_stored(self, version: int, value: Value, body: bytes) -> None:
+        """Record what the cluster is now known to store."""
+        self.version = version
+        self.value = value
+        self.body = body
+        self.unconfirmed_value = None
 
 
 class JointUpdate[Value](NamedTuple):
@@ -111,7 +90,7 @@ class DocumentStore[Value]:
             DuplicateKey: a document with this key exists.
             StaleVersion, UnknownRecord: the other document was changed or removed.
         """
-        operations = [records.create(self._encode_document(value), class_name=self._class.name)]
+        operations = [self._build_create(value)]
         if joint_update is not None:
             operations.append(joint_update.store.build_update(joint_update.entry, joint_update.value))
 
@@ -128,9 +107,8 @@ class DocumentStore[Value]:
             raise
 
         if joint_update is not None:
-            joint_update.entry.version = written[1].version
-            joint_update.entry.value = joint_update.value
-        return StoredDocument(written[0].rid, written[0].version, value)
+            joint_update.entry.set_stored(written[1].version, joint_update.value, operations[1].update.body)
+        return StoredDocument(written[0].rid, written[0].version, value, operations[0].create.body)
 
     async def update_jointly(
         self, entry: StoredDocument[Value], value: Value, joint_update: JointUpdate[Any]
@@ -145,13 +123,14 @@ class DocumentStore[Value]:
             joint_update.store.build_update(joint_update.entry, joint_update.value),
         ]
         written = await self._write(operations)
-        joint_update.entry.version = written[1].version
-        joint_update.entry.value = joint_update.value
-        return StoredDocument(entry.rid, written[0].version, value)
+        joint_update.entry.set_stored(written[1].version, joint_update.value, operations[1].update.body)
+        return StoredDocument(entry.rid, written[0].version, value, operations[0].update.body)
 
     def build_update(self, entry: StoredDocument[Value], value: Value) -> Operation:
-        """Return the operation that updates a document if its version has not changed."""
-        return records.update(entry.rid, self._encode_document(value), expected_version=entry.version)
+        """Return the operation that updates a document if its version has not changed. It keeps unknown fields."""
+        stored = entry.decode_fields()
+        document = {**stored, **self._class.encode(value, stored)}
+        return records.update(entry.rid, document, expected_version=entry.version)
 
     async def compare_and_set(self, entry: StoredDocument[Value], value: Value) -> None:
         """Write a new value if the document has not changed since it was read, and update `entry` in place.
@@ -163,9 +142,9 @@ class DocumentStore[Value]:
         Raises:
             StaleVersion, UnknownRecord: another process changed or removed the document.
         """
+        operation = self.build_update(entry, value)
         try:
-            written = await self._write([self.build_update(entry, value)])
-            version = written[0].version
+            written = await self._write([operation])
         except (OutcomeUnknown, StaleVersion) as error:
             earlier_unconfirmed_value = entry.unconfirmed_value
             is_response_lost = isinstance(error, OutcomeUnknown)
@@ -180,18 +159,12 @@ class DocumentStore[Value]:
             if stored_value not in (value, earlier_unconfirmed_value):
                 raise
 
-            version = record.version
+            entry.set_stored(record.version, stored_value, record.body)
             if stored_value != value:
                 # Our earlier write was applied after all, so retry on top of it.
-                entry.version = version
-                entry.value = stored_value
-                entry.unconfirmed_value = None
                 await self.compare_and_set(entry, value)
-                return
-
-        entry.version = version
-        entry.value = value
-        entry.unconfirmed_value = None
+        else:
+            entry.set_stored(written[0].version, value, operation.update.body)
 
     async def put(self, entry: StoredDocument[Value] | None, value: Value) -> None:
         """Call `create` if `entry` is None, or `compare_and_set` if the value differs from the stored one."""
@@ -208,10 +181,7 @@ class DocumentStore[Value]:
             DuplicateKey, StaleVersion, UnknownRecord: another process created, changed or removed one of them.
         """
         operations = [
-            records.create(self._encode_document(value), class_name=self._class.name)
-            if entry is None
-            else self.build_update(entry, value)
-            for entry, value in changes
+            self._build_create(value) if entry is None else self.build_update(entry, value) for entry, value in changes
         ]
         try:
             await self._write(operations)
@@ -235,7 +205,7 @@ class DocumentStore[Value]:
         unreadable = {}
         for record in await self._read_records():
             try:
-                entries.append(StoredDocument(record.rid, record.version, self._decode_record(record)))
+                entries.append(StoredDocument(record.rid, record.version, self._decode_record(record), record.body))
             except (QuiesceError, KeyError, TypeError, ValueError) as error:
                 log.warning(
                     "could not decode a stored document", of=self._class.name, rid=str(record.rid), error=str(error)
@@ -264,8 +234,8 @@ class DocumentStore[Value]:
     def _decode_record(self, record: RawRecord) -> Value:
         return self._class.decode(record.document())
 
-    def _encode_document(self, value: Value) -> dict[str, Any]:
-        return {"@class": self._class.name, **self._class.encode(value)}
+    def _build_create(self, value: Value) -> Operation:
+        return records.create({"@class": self._class.name, **self._class.encode(value)}, class_name=self._class.name)
 
 
 class CachedDocumentStore[Value](DocumentStore[Value]):

@@ -1,40 +1,26 @@
 """Stores jobs in the system database, as serialized `Job` messages. Each kind of job has its own class and history."""
 
-import base64
 import contextlib
-from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
-
-from google.protobuf.message import DecodeError
+from collections.abc import Sequence
+from operator import attrgetter
+from typing import NamedTuple
 
 from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.errors import StaleVersion, UnknownRecord
 from quiesce.records import RID, RawRecord
 from quiesce.v1.jobs_pb2 import JOB_KIND_BACKUP, JOB_KIND_DRILL, JOB_KIND_RECOVERY, Job, JobKind
-from quiesce_coordinator.cluster_state.documents import CachedDocumentStore, DocumentClass, StoredDocument
+from quiesce_coordinator.cluster_state.document_classes import MessageDocumentClass
+from quiesce_coordinator.cluster_state.documents import CachedDocumentStore, StoredDocument
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.server.shares import interleave_by_owner
 
 # How many finished jobs of each kind are kept in the history.
 MAX_ENDED_JOBS = {JOB_KIND_BACKUP: 1_000, JOB_KIND_RECOVERY: 100, JOB_KIND_DRILL: 200}
-JOB_CLASS_NAMES = {JOB_KIND_BACKUP: "Job", JOB_KIND_RECOVERY: "Recovery", JOB_KIND_DRILL: "Drill"}
-
-
-def decode_job(document: Mapping[str, Any]) -> Job:
-    """Decode the job that is stored in a document. Raises KeyError or ValueError."""
-    try:
-        return Job.FromString(base64.b64decode(document["message"]))
-    except DecodeError as error:
-        raise ValueError(error) from error
-
-
-def _encode_job(job: Job) -> dict[str, Any]:
-    return {"id": job.id, "message": base64.b64encode(job.SerializeToString()).decode()}
-
-
-def define_job_class(kind: JobKind.ValueType) -> DocumentClass[Job]:
-    """Return the document class for one kind of job."""
-    return DocumentClass(JOB_CLASS_NAMES[kind], "id", _encode_job, decode_job)
+JOB_CLASSES = {
+    JOB_KIND_BACKUP: MessageDocumentClass("Job", Job, attrgetter("id")),
+    JOB_KIND_RECOVERY: MessageDocumentClass("Recovery", Job, attrgetter("id")),
+    JOB_KIND_DRILL: MessageDocumentClass("Drill", Job, attrgetter("id")),
+}
 
 
 def sort_newest_first(entries: Sequence[StoredDocument[Job]]) -> list[StoredDocument[Job]]:
@@ -51,7 +37,7 @@ class JobStore(CachedDocumentStore[Job]):
     """Reads and writes the jobs of one kind. The returned messages are shared, so copy a job before modifying it."""
 
     def __init__(self, client: DaemonClient, kind: JobKind.ValueType) -> None:
-        super().__init__(client, define_job_class(kind))
+        super().__init__(client, JOB_CLASSES[kind])
         self.kind = kind
         # Caches decoded jobs, so that the periodic reads of an idle coordinator are cheap. Entries are validated by a
         # hash of the record, because a rolled-back cluster reuses record versions.

@@ -13,15 +13,16 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-import msgspec
 import structlog
 
 from quiesce.client import AsyncClient
 from quiesce.durations import SLOW_POLL_S
 from quiesce.errors import CoordinatorNotLeader, DuplicateKey, QuiesceError, StaleVersion, UnknownRecord, WrongCluster
 from quiesce.tasks import cancel_tasks
-from quiesce_coordinator.cluster_state.documents import DocumentClass, DocumentStore, JointUpdate, StoredDocument
+from quiesce_coordinator.cluster_state.document_classes import FlatDocumentClass
+from quiesce_coordinator.cluster_state.documents import DocumentStore, JointUpdate, StoredDocument
 from quiesce_core.base.event_log import warn_on_error
+from quiesce_core.base.unknown_fields.codec import TolerantCodec
 from quiesce_core.base.waiting import run_periodically
 
 log = structlog.get_logger("leadership")
@@ -44,9 +45,7 @@ class CoordinatorLease:
     beats: int
 
 
-LEASES: DocumentClass[CoordinatorLease] = DocumentClass(
-    "Lease", key="name", encode=msgspec.to_builtins, decode=lambda document: msgspec.convert(document, CoordinatorLease)
-)
+LEASES = FlatDocumentClass("Lease", TolerantCodec(CoordinatorLease), key="name")
 
 
 class CoordinatorLeaseWatch:

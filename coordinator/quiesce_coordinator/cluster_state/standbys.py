@@ -6,11 +6,15 @@ All times are Unix milliseconds on the clocks of the primary's site, so clock sk
 """
 
 from collections.abc import Callable, Iterable
+from typing import Annotated
 
 import msgspec
 from msgspec.structs import replace
 
-from quiesce_coordinator.cluster_state.documents import CachedDocumentStore, define_json_class, retry_on_conflict
+from quiesce_coordinator.cluster_state.document_classes import JsonDocumentClass
+from quiesce_coordinator.cluster_state.documents import CachedDocumentStore, retry_on_conflict
+from quiesce_core.base.unknown_fields.codec import TolerantCodec
+from quiesce_core.base.unknown_fields.shapes import keyed_by
 from quiesce_core.repository.archive.standby_reports import MAX_STANDBYS, StandbyReport
 from quiesce_core.server.daemon_client import DaemonClient
 
@@ -46,7 +50,7 @@ class StandbyRoster(msgspec.Struct, frozen=True):
     # When `expected` was last increased, or 0 if no standby was ever declared.
     since_ms: int = 0
     # The most recently seen first.
-    known: tuple[KnownStandby, ...] = ()
+    known: Annotated[tuple[KnownStandby, ...], keyed_by("report.cluster_id")] = ()
 
     def with_expected(self, count: int, now_ms: int) -> StandbyRoster:
         """Return a copy of the roster that expects `count` standbys."""
@@ -73,11 +77,14 @@ class StandbyRoster(msgspec.Struct, frozen=True):
         return sorted(reporting + silent[:missing_count], key=lambda standby: standby.report.cluster_id)
 
 
+STANDBY_ROSTERS = JsonDocumentClass("Standbys", TolerantCodec(StandbyRoster), get_key=lambda _: "roster")
+
+
 class StandbyRosterStore(CachedDocumentStore[StandbyRoster]):
     """Reads and writes the roster, which is stored as a single document."""
 
     def __init__(self, client: DaemonClient) -> None:
-        super().__init__(client, define_json_class("Standbys", StandbyRoster, get_key=lambda _: "roster"))
+        super().__init__(client, STANDBY_ROSTERS)
 
     async def load_roster(self) -> StandbyRoster:
         """Return the roster, which is empty until a standby is declared."""

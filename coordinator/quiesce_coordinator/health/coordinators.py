@@ -18,8 +18,10 @@ from quiesce.errors import QuiesceError
 from quiesce.limits import CLIENT_TIMEOUT_S
 from quiesce.text import DAY_MS, clock_ms
 from quiesce.v1.conditions_pb2 import CoordinatorStatus
-from quiesce_coordinator.cluster_state.documents import CachedDocumentStore, define_json_class
+from quiesce_coordinator.cluster_state.document_classes import JsonDocumentClass
+from quiesce_coordinator.cluster_state.documents import CachedDocumentStore
 from quiesce_coordinator.health.state import ClockOffset, await_result_or_error
+from quiesce_core.base.unknown_fields.codec import TolerantCodec
 from quiesce_core.base.waiting import run_periodically
 from quiesce_core.repository.storage.sas_token import read_sas_expiry_ms
 from quiesce_core.server.daemon_client import DaemonClient
@@ -43,7 +45,7 @@ class CoordinatorRecord(msgspec.Struct, frozen=True):
     address: str
     version: str
     leads: bool
-    # The first three fields of CertificateExpiry. The others follow below, because version 0.6.0 rejects a longer list.
+    # The first three fields of CertificateExpiry. The stored form has the others as separate fields, below.
     certificate: tuple[str, int, int]
     registered_ms: int
     renewed_ms: int
@@ -64,6 +66,9 @@ class CoordinatorRecord(msgspec.Struct, frozen=True):
         return CertificateExpiry(
             *self.certificate, self.certificate_lifetime_ms, self.authority_lifetime_ms, self.has_external_authority
         )
+
+
+COORDINATOR_RECORDS = JsonDocumentClass("Coordinator", TolerantCodec(CoordinatorRecord), lambda record: record.holder)
 
 
 class _ObservedCoordinator(NamedTuple):
@@ -90,9 +95,7 @@ class CoordinatorRegistry:
         lacks_alarm: bool,
         min_lock_days: Mapping[str, int],
     ) -> None:
-        self._store = CachedDocumentStore(
-            client, define_json_class("Coordinator", CoordinatorRecord, lambda record: record.holder)
-        )
+        self._store = CachedDocumentStore(client, COORDINATOR_RECORDS)
         self._holder = holder
         self._address = address
         self._is_leader = is_leader

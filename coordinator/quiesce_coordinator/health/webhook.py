@@ -11,7 +11,7 @@ import contextlib
 import hashlib
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 import structlog
@@ -20,12 +20,15 @@ from quiesce.client import AsyncClient
 from quiesce.durations import choose_pause_s
 from quiesce.errors import QuiesceError
 from quiesce.text import format_rfc3339
-from quiesce_coordinator.cluster_state.documents import DocumentStore, StoredDocument, define_json_class
+from quiesce_coordinator.cluster_state.document_classes import JsonDocumentClass
+from quiesce_coordinator.cluster_state.documents import DocumentStore, StoredDocument
 from quiesce_coordinator.health.alerts import Alert, AlertTracker, ClockReading, ConditionKey
 from quiesce_coordinator.health.conditions import BLINDING_KINDS, Condition, ConditionKind
 from quiesce_coordinator.health.monitor import HealthMonitor
 from quiesce_coordinator.health.receiver import AlarmReceiver
 from quiesce_coordinator.incidents import IncidentLog
+from quiesce_core.base.unknown_fields.codec import TolerantCodec
+from quiesce_core.base.unknown_fields.shapes import keyed_by
 from quiesce_core.base.waiting import run_periodically
 
 log = structlog.get_logger("webhook")
@@ -48,10 +51,10 @@ class AlertLog:
     """One coordinator's firing alerts. It rewrites the document at every check to show that it is alive."""
 
     coordinator: str
-    alerts: tuple[Alert, ...]
+    alerts: Annotated[tuple[Alert, ...], keyed_by("condition.kind", "condition.subject")]
 
 
-ALERT_LOGS = define_json_class("AlertLog", AlertLog, get_key=lambda alert_log: alert_log.coordinator)
+ALERT_LOGS = JsonDocumentClass("AlertLog", TolerantCodec(AlertLog), get_key=lambda alert_log: alert_log.coordinator)
 
 
 class _RetryTimer:

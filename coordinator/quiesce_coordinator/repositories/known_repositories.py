@@ -17,12 +17,13 @@ import structlog
 
 from quiesce.durations import PROBE_TIMEOUT_S
 from quiesce.errors import QuiesceError
+from quiesce_coordinator.cluster_state.document_classes import JsonDocumentClass
 from quiesce_coordinator.cluster_state.documents import (
     ConfirmedDocumentStore,
     StoredDocument,
-    define_json_class,
     retry_on_conflict,
 )
+from quiesce_core.base.unknown_fields.codec import TolerantCodec
 from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.schema.system import PROTECTION, PROTECTION_KEY
 from quiesce_core.server.daemon_client import DaemonClient
@@ -51,7 +52,9 @@ class KnownRepository(msgspec.Struct, frozen=True):
         return Protection(self.id, self.encrypted, self.lock_days)
 
 
-_DOCUMENTS = define_json_class(PROTECTION, KnownRepository, lambda repository: repository.location, key=PROTECTION_KEY)
+KNOWN_REPOSITORIES = JsonDocumentClass(
+    PROTECTION, TolerantCodec(KnownRepository), lambda repository: repository.location, key=PROTECTION_KEY
+)
 
 
 class KnownRepositories:
@@ -66,7 +69,7 @@ class KnownRepositories:
     def __init__(self, client: DaemonClient, configured: Mapping[str, str], min_lock_days: Mapping[str, int]) -> None:
         self._configured = configured
         self._min_lock_days = min_lock_days
-        self._store = ConfirmedDocumentStore(client, _DOCUMENTS)
+        self._store = ConfirmedDocumentStore(client, KNOWN_REPOSITORIES)
         self._entries: dict[str, StoredDocument[KnownRepository]] = {}
         # A slow read must not replace the result of a later write.
         self._lock = asyncio.Lock()
@@ -167,7 +170,9 @@ class KnownRepositories:
     def to_manifest_documents(self) -> list[ProtectionDocument]:
         """Return the documents to store in a manifest, so that a restored cluster inherits them."""
         entries = list(self._entries.values())[-MAX_KNOWN_REPOSITORIES:]
-        return [ProtectionDocument(**_DOCUMENTS.encode(entry.value)) for entry in entries]
+        return [
+            ProtectionDocument(**KNOWN_REPOSITORIES.encode(entry.value, entry.decode_fields())) for entry in entries
+        ]
 
     def _find_names(self, location: str) -> tuple[str, ...]:
         return tuple(sorted(name for name, address in self._configured.items() if address == location))

@@ -24,14 +24,15 @@ from quiesce.errors import (
 )
 from quiesce.v1.jobs_pb2 import Job
 from quiesce_coordinator.cluster_state.change_log import fetch_change_log, has_diverged
+from quiesce_coordinator.cluster_state.document_classes import JsonDocumentClass
 from quiesce_coordinator.cluster_state.documents import (
     ConfirmedDocumentStore,
     DocumentStore,
-    define_json_class,
     retry_on_conflict,
 )
-from quiesce_coordinator.cluster_state.job_store import JobStore, define_job_class, sort_newest_first
+from quiesce_coordinator.cluster_state.job_store import JOB_CLASSES, JobStore, sort_newest_first
 from quiesce_coordinator.repositories.access import RepositoryHandle
+from quiesce_core.base.unknown_fields.codec import TolerantCodec
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.lineage_rule import LineageRule
 from quiesce_core.repository.archive.window import RecoveryWindow, compute_window
@@ -90,7 +91,7 @@ class LineageDecisions(msgspec.Struct, frozen=True):
         return [snapshot for snapshot in snapshots if snapshot.cluster_id not in self.unrelated_clusters]
 
 
-_DECISIONS = define_json_class("Lineage", LineageDecisions, get_key=lambda _: "decisions")
+LINEAGE_DECISIONS = JsonDocumentClass("Lineage", TolerantCodec(LineageDecisions), get_key=lambda _: "decisions")
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,8 +171,8 @@ class LineageChecker:
     def __init__(self, client: DaemonClient, jobs: JobStore) -> None:
         self._client = client
         self._jobs = jobs
-        self._confirmed_jobs = ConfirmedDocumentStore(client, define_job_class(jobs.kind))
-        self._store = ConfirmedDocumentStore(client, _DECISIONS)
+        self._confirmed_jobs = ConfirmedDocumentStore(client, JOB_CLASSES[jobs.kind])
+        self._store = ConfirmedDocumentStore(client, LINEAGE_DECISIONS)
 
     async def load_decisions(self) -> LineageDecisions:
         """Read the operators' decisions from the cluster."""

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from enum import StrEnum
-from typing import Any
+from typing import Annotated, Any
 from zoneinfo import ZoneInfo
 
 from quiesce.text import DAY_MS, format_time
@@ -27,6 +27,7 @@ from quiesce_coordinator.scheduling.timetable import (
 )
 from quiesce_coordinator.scheduling.timing import FixedInterval
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
+from quiesce_core.base.unknown_fields.shapes import keyed_by
 
 EVENT_LIMIT = 50
 SUGGESTED_NAME = "nightly"
@@ -93,13 +94,13 @@ class BackupPolicy:
     backups: PolicyRuns
     # None if the policy has never had drills.
     drills: PolicyRuns | None = None
-    events: tuple[PolicyEvent, ...] = ()
+    events: Annotated[tuple[PolicyEvent, ...], keyed_by("at_ms", "text")] = ()
     # The latest snapshot that a backup wrote to the policy's first repository.
     last_snapshot_id: str = ""
-    copies: tuple[CopyState, ...] = ()
+    copies: Annotated[tuple[CopyState, ...], keyed_by("repository")] = ()
     # The lease epoch of the latest successful backup that is recorded here. Unlike times, epochs never go backwards.
     last_epoch: int = 0
-    # When the settings were created or last changed, in Unix milliseconds. 0 if version 0.6.0 has stored the policy.
+    # When the settings were created or last changed, in Unix milliseconds. 0 if the stored policy has no such time.
     changed_ms: int = 0
 
     @classmethod

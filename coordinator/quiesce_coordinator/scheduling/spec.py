@@ -192,15 +192,17 @@ def decode_spec(fields: dict[str, Any]) -> PolicySpec:
     Raises:
         InvalidRequest, ValueError: the settings are invalid.
     """
-    if "schedule" not in fields:
-        fields = _upgrade_flat_spec(fields)
+    return normalize_spec(_parse_spec(fields))
+
+
+def _parse_spec(fields: dict[str, Any]) -> PolicySpec:
     try:
-        return normalize_spec(json_format.ParseDict(fields, PolicySpec(), ignore_unknown_fields=True))
+        return json_format.ParseDict(fields, PolicySpec(), ignore_unknown_fields=True)
     except json_format.ParseError as error:
         raise ValueError(str(error)) from error
 
 
-def _upgrade_flat_spec(fields: dict[str, Any]) -> dict[str, Any]:
+def upgrade_flat_spec(fields: dict[str, Any]) -> dict[str, Any]:
     """Convert the flat policy settings that versions before 0.3 stored in manifests to the JSON form of `PolicySpec`.
 
     This conversion must never be removed, because old snapshots must stay restorable.
@@ -219,7 +221,7 @@ def _upgrade_flat_spec(fields: dict[str, Any]) -> dict[str, Any]:
 
     repository, *copy_to = fields.get("repositories") or [""]
     retention = dict(fields.get("retention", {}))
-    return fields | {
+    nested = fields | {
         "schedule": upgrade_schedule(fields),
         "drill": {"schedule": upgrade_schedule(dict(fields["drill"]))} if fields.get("drill") else None,
         "repository": repository,
@@ -227,3 +229,5 @@ def _upgrade_flat_spec(fields: dict[str, Any]) -> dict[str, Any]:
         "drain": f"drain_{fields.get('drain', 'auto')}".upper(),
         "retention": retention | {"keep_last": retention.get("last", 0)},
     }
+    # Parsing removes the flat fields.
+    return json_format.MessageToDict(_parse_spec(nested), preserving_proto_field_name=True)

@@ -1,34 +1,34 @@
 """Stores policies in the system database, and encodes them for manifests, so that a restore brings them back."""
 
 from collections.abc import Callable, Sequence
-from functools import partial
-
-import msgspec
-from google.protobuf.json_format import MessageToDict
 
 from quiesce.errors import UnknownPolicy
+from quiesce_coordinator.cluster_state.document_classes import JsonDocumentClass
 from quiesce_coordinator.cluster_state.documents import (
     ConfirmedDocumentStore,
-    DocumentClass,
     StoredDocument,
     retry_on_conflict,
 )
 from quiesce_coordinator.scheduling.policies import BackupPolicy, find_continuous_policy
-from quiesce_coordinator.scheduling.spec import decode_spec
+from quiesce_coordinator.scheduling.spec import decode_spec, upgrade_flat_spec
 from quiesce_coordinator.scheduling.watch import PolicyWatch
+from quiesce_core.base.unknown_fields.codec import JsonObject, TolerantCodec
 from quiesce_core.base.waiting import Notifier
 from quiesce_core.schema.system import POLICY, POLICY_KEY
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.manifest import PolicyDocument
 
-_ENCODER = msgspec.json.Encoder(enc_hook=partial(MessageToDict, preserving_proto_field_name=True))
-_DECODER = msgspec.json.Decoder(BackupPolicy, dec_hook=lambda _, fields: decode_spec(dict(fields)))
-POLICIES: DocumentClass[BackupPolicy] = DocumentClass(
-    POLICY,
-    POLICY_KEY,
-    encode=lambda policy: {POLICY_KEY: policy.spec.name, "policy": _ENCODER.encode(policy).decode()},
-    decode=lambda document: _DECODER.decode(str(document["policy"])),
+
+def _upgrade_policy(stored: JsonObject) -> JsonObject:
+    spec = stored.get("spec")
+    is_flat = isinstance(spec, dict) and "schedule" not in spec
+    return stored | {"spec": upgrade_flat_spec(stored["spec"])} if is_flat else stored
+
+
+_CODEC = TolerantCodec(
+    BackupPolicy, upgrade=_upgrade_policy, decode_message=lambda _, fields: decode_spec(dict(fields))
 )
+POLICIES = JsonDocumentClass(POLICY, _CODEC, lambda policy: policy.spec.name, key=POLICY_KEY)
 MAX_POLICIES = 1_000
 
 
@@ -79,7 +79,7 @@ class PolicyStore(ConfirmedDocumentStore[BackupPolicy]):
     async def build_manifest_documents(self) -> list[PolicyDocument]:
         """Return all policies in the paused form that a manifest stores for a restored cluster."""
         return [
-            PolicyDocument(**POLICIES.encode(entry.value.reset_for_restored_cluster()))
+            PolicyDocument(**POLICIES.encode(entry.value.reset_for_restored_cluster(), entry.decode_fields()))
             for entry in await self.list_policies()
         ]
 

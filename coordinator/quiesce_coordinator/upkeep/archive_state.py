@@ -6,7 +6,9 @@ All times are Unix milliseconds.
 import msgspec
 
 from quiesce.limits import CHILD_MEMORY_BYTES
-from quiesce_coordinator.cluster_state.documents import ConfirmedDocumentStore, define_json_class
+from quiesce_coordinator.cluster_state.document_classes import JsonDocumentClass
+from quiesce_coordinator.cluster_state.documents import ConfirmedDocumentStore
+from quiesce_core.base.unknown_fields.codec import TolerantCodec
 from quiesce_core.daemon.children import URGENT_NICE, ChildProgram
 from quiesce_core.repository.archive.archive import ArchiveEnd
 from quiesce_core.repository.archive.archive_format import ChangeFileHeader
@@ -95,11 +97,14 @@ class ArchiveState(msgspec.Struct, frozen=True):
         return max(now_ms - (self.progress.complete_ms if self.progress else self.since_ms), 0)
 
 
+ARCHIVE_STATES = JsonDocumentClass("Archive", TolerantCodec(ArchiveState), get_key=lambda _: "state")
+
+
 class ArchiveStateStore(ConfirmedDocumentStore[ArchiveState]):
     """Reads and writes the single ArchiveState document."""
 
     def __init__(self, client: DaemonClient) -> None:
-        super().__init__(client, define_json_class("Archive", ArchiveState, get_key=lambda _: "state"))
+        super().__init__(client, ARCHIVE_STATES)
 
     async def load_state(self) -> ArchiveState | None:
         """Return the state of this cluster's archive, or None if there is none."""

@@ -22,14 +22,14 @@ import structlog
 from quiesce.errors import QuiesceError
 from quiesce.text import DAY_MS
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_DEMOTED, CLUSTER_ROLE_PRIMARY, ClusterRole
-from quiesce_coordinator.cluster_state.documents import CachedDocumentStore, define_json_class
+from quiesce_coordinator.cluster_state.documents import CachedDocumentStore
 from quiesce_coordinator.incidents import IncidentLog
 from quiesce_coordinator.repositories.access import Repositories
 from quiesce_coordinator.repositories.lineage import LineageChecker, LineageDecisions
 from quiesce_coordinator.scheduling.policies import BackupPolicy
 from quiesce_coordinator.scheduling.store import PolicyStore
 from quiesce_coordinator.scheduling.timetable import RunRetry
-from quiesce_coordinator.upkeep.results import UpkeepResults, WorkKey, WorkKind, WorkResult
+from quiesce_coordinator.upkeep.results import UPKEEP_RESULTS, UpkeepResults, WorkKey, WorkKind, WorkResult
 from quiesce_core.base.event_log import warn_on_error
 from quiesce_core.base.waiting import run_periodically
 from quiesce_core.repository.storage.waiting import describe_outage
@@ -44,7 +44,6 @@ PLAN_INTERVAL_S = 5.0
 MAX_POSTPONED_MS = 600_000
 # A demoted cluster keeps archiving, because its last changes must still reach the standby.
 ARCHIVING_ROLES = (CLUSTER_ROLE_PRIMARY, CLUSTER_ROLE_DEMOTED)
-UPKEEP_RESULTS = define_json_class("Upkeep", UpkeepResults, get_key=lambda _: "results")
 
 
 class UpkeepContext(NamedTuple):
@@ -224,7 +223,7 @@ class WorkQueue:
 
     async def load_results(self) -> UpkeepResults:
         """Return the results that the leading coordinator has stored."""
-        return UpkeepResults.from_stored(await self._store.load_single() or UpkeepResults())
+        return await self._store.load_single() or UpkeepResults()
 
     def record_result(self, key: WorkKey, error: str = "", reason: str = "") -> None:
         """Record a failure, or a success if `error` is empty. Endless work calls this while it is running."""
@@ -380,7 +379,7 @@ class WorkQueue:
         async with self._store_lock:
             # Compare with the stored value instead of a cache, to correct a late write from a previous leader.
             if (results := self._build_results()) != await self.load_results():
-                await self._store.store_single(results.to_stored())
+                await self._store.store_single(results)
 
     def _build_results(self) -> UpkeepResults:
         results = dict(self._failed)

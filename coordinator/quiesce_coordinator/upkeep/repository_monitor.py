@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from operator import attrgetter
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
 import msgspec
 import structlog
@@ -29,7 +29,8 @@ from quiesce.errors import DamagedObject, QuiesceError, RepositoryBusy, Reposito
 from quiesce.text import format_time
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_DEMOTED
 from quiesce.v1.snapshots_pb2 import SnapshotSummary
-from quiesce_coordinator.cluster_state.documents import CachedDocumentStore, StoredDocument, define_json_class
+from quiesce_coordinator.cluster_state.document_classes import JsonDocumentClass
+from quiesce_coordinator.cluster_state.documents import CachedDocumentStore, StoredDocument
 from quiesce_coordinator.repositories.access import RepositoryHandle
 from quiesce_coordinator.repositories.lineage import LineageDecisions, WindowMark
 from quiesce_coordinator.scheduling.policies import BackupPolicy, find_continuous_policy
@@ -57,6 +58,8 @@ from quiesce_coordinator.upkeep.window import (
 from quiesce_core.base.event_log import warn_on_error
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.throttle import Throttle
+from quiesce_core.base.unknown_fields.codec import TolerantCodec
+from quiesce_core.base.unknown_fields.shapes import keyed_by
 from quiesce_core.repository import Repository, markers
 from quiesce_core.repository.archive.archive_format import GROUP_FILES, ChangeFileHeader
 from quiesce_core.repository.archive.lineage_rule import LineageRule, TimelineEnd
@@ -107,10 +110,12 @@ class RepositoryInventory(msgspec.Struct, frozen=True):
     locked_until_ms: int = 0
     lock_days: int = 0
     # The databases that have lost records, according to the policies that back up directly to this repository.
-    record_losses: list[RecordLoss] = []
+    record_losses: Annotated[list[RecordLoss], keyed_by("policy", "database", "snapshot_id")] = []
 
 
 _get_location = attrgetter("location")
+INVENTORIES = JsonDocumentClass("Repository", TolerantCodec(RepositoryInventory), _get_location)
+WINDOW_STATES = JsonDocumentClass("Window", TolerantCodec(WindowState), _get_location)
 
 
 def update_inventory(
@@ -190,10 +195,8 @@ class RepositoryMonitor:
         """Set up the periodic repository checks. `start_backup(policy_name, reason)` requests an extra backup."""
         client = context.client
         # Stored in the cluster: each repository's snapshot list and recovery window, and the archiver's state.
-        self._inventories = CachedDocumentStore(
-            client, define_json_class("Repository", RepositoryInventory, _get_location)
-        )
-        self._windows = CachedDocumentStore(client, define_json_class("Window", WindowState, _get_location))
+        self._inventories = CachedDocumentStore(client, INVENTORIES)
+        self._windows = CachedDocumentStore(client, WINDOW_STATES)
         self._archives = ArchiveStateStore(client)
 
         self._context = context

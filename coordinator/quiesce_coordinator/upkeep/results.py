@@ -1,11 +1,14 @@
 """The kinds of upkeep and their latest results. The leader stores the results, and every coordinator reports them."""
 
 from enum import StrEnum
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
 import msgspec
 
+from quiesce_coordinator.cluster_state.document_classes import JsonDocumentClass
 from quiesce_coordinator.scheduling.policies import BackupPolicy, RunKind
+from quiesce_core.base.unknown_fields.codec import JsonObject, TolerantCodec
+from quiesce_core.base.unknown_fields.shapes import keyed_by
 
 
 class WorkKind(StrEnum):
@@ -63,19 +66,7 @@ class WorkResult(NamedTuple):
 class UpkeepResults(msgspec.Struct, frozen=True):
     """The document that lists all work that failed since its last success, or that is blocked by an outage."""
 
-    failed: tuple[tuple[WorkKey, WorkResult], ...] = ()
-    # Only in the stored document: the entries of `failed` with a kind that would make it unreadable for version 0.6.0.
-    failed_with_new_kinds: tuple[tuple[WorkKey, WorkResult], ...] = ()
-
-    def to_stored(self) -> UpkeepResults:
-        """Return the form that is stored in the cluster."""
-        new_entries = tuple((key, result) for key, result in self.failed if key.kind is WorkKind.RENEW_LOCKS)
-        return UpkeepResults(tuple(entry for entry in self.failed if entry not in new_entries), new_entries)
-
-    @classmethod
-    def from_stored(cls, stored: UpkeepResults) -> UpkeepResults:
-        """Reverse `to_stored`."""
-        return cls(tuple(sorted(stored.failed + stored.failed_with_new_kinds)))
+    failed: Annotated[tuple[tuple[WorkKey, WorkResult], ...], keyed_by("0")] = ()
 
     def get_worst(self, *keys: WorkKey) -> WorkResult:
         """Return the result with the most failures among these keys."""
@@ -92,3 +83,15 @@ class UpkeepResults(msgspec.Struct, frozen=True):
             return True
         retries = policy.spec.schedule.retries
         return any(self.get_copy_result(policy, name).failures > retries for name in policy.spec.copy_to)
+
+
+def _upgrade_results(stored: JsonObject) -> JsonObject:
+    """Convert the form of version 0.7.0, which stores failed lock renewals in a second list."""
+    upgraded = dict(stored)
+    upgraded["failed"] = [*upgraded.get("failed", ()), *upgraded.pop("failed_with_new_kinds", ())]
+    return upgraded
+
+
+UPKEEP_RESULTS = JsonDocumentClass(
+    "Upkeep", TolerantCodec(UpkeepResults, upgrade=_upgrade_results), get_key=lambda _: "results"
+)

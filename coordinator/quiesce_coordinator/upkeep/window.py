@@ -13,13 +13,14 @@ This module does no I/O once the timeline's coverage is loaded.
 import math
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
 import msgspec
 
 from quiesce.text import MINUTE_MS
 from quiesce.v1.conditions_pb2 import ArchivePeriod, ArchiveStatus, ChangeHistogram
 from quiesce_coordinator.repositories.lineage import WindowMark
+from quiesce_core.base.unknown_fields.shapes import serialized
 from quiesce_core.repository.archive.coverage import ArchiveCoverage
 from quiesce_core.repository.archive.lineage_rule import TimelineEnd
 from quiesce_core.repository.archive.window import Period, RecoveryBase, Timeline
@@ -58,7 +59,7 @@ class WindowState(msgspec.Struct, frozen=True):
 
     location: str
     since_ms: int
-    status: bytes = b""
+    status: Annotated[bytes, serialized(ArchiveStatus)] = b""
     promised_start: WindowMark | None = None
     needs_snapshot: bool = False
     gap: Period | None = None

@@ -23,21 +23,21 @@ from quiesce import RID
 from quiesce.client import AsyncClient
 from quiesce.errors import LockPeriodTooShort, StaleVersion
 from quiesce.text import DAY_MS, clock_ms
-from quiesce_coordinator.cluster_state.documents import DocumentClass, DocumentStore, define_json_class
+from quiesce_coordinator.cluster_state.document_classes import DocumentClass
+from quiesce_coordinator.cluster_state.documents import DocumentStore
 from quiesce_coordinator.cluster_state.leadership import LEASES
 from quiesce_coordinator.health.alerts import Alert
 from quiesce_coordinator.health.conditions import Condition, ConditionKind, Severity
 from quiesce_coordinator.health.webhook import ALERT_LOGS, AlertLog
-from quiesce_coordinator.repositories.known_repositories import KnownRepository
+from quiesce_coordinator.repositories.known_repositories import KNOWN_REPOSITORIES
 from quiesce_coordinator.scheduling.policies import BackupPolicy
 from quiesce_coordinator.scheduling.store import POLICIES
-from quiesce_coordinator.upkeep.repository_monitor import RepositoryInventory
+from quiesce_coordinator.upkeep.repository_monitor import INVENTORIES
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.keys.key_files import read_key_file
 from quiesce_core.repository.removal import remove_for_operator
 from quiesce_core.repository.storage import protection, storage
 from quiesce_core.repository.storage.format_file import FormatFile, encode_format_file
-from quiesce_core.schema.system import PROTECTION, PROTECTION_KEY
 from quiesce_core.server.daemon_certificate import DaemonCertificate
 from quiesce_core.snapshot.manifest import Manifest
 from tests.support.e2e.people import contents
@@ -61,8 +61,6 @@ MONTHLY_ID = "20200101T000000Z-000000"
 _FREQUENT_CHECKS = (
     "from quiesce_coordinator.upkeep import repository_monitor\nrepository_monitor.MAX_CHECK_INTERVAL_S = 3\n"
 )
-_INVENTORIES = define_json_class("Repository", RepositoryInventory, lambda inventory: inventory.location)
-_KNOWN_REPOSITORIES = define_json_class(PROTECTION, KnownRepository, lambda known: known.location, key=PROTECTION_KEY)
 
 
 class Victim(Production):
@@ -269,7 +267,7 @@ def test_intruder_is_refused_or_reported_and_both_sites_restore(site: Victim, in
     with site.expect_alert("default", "min_lock_days"):
         intruder.remove_locks_from_format_file("default")
         refused(intruder.try_run("repository", "accept", "default", "--yes"), LockPeriodTooShort)
-        intruder.write_documents(_KNOWN_REPOSITORIES, lambda known: msgspec.structs.replace(known, lock_days=0))
+        intruder.write_documents(KNOWN_REPOSITORIES, lambda known: msgspec.structs.replace(known, lock_days=0))
         refused(intruder.try_run("backup"), LockPeriodTooShort)
     diagnosis = site.try_run("doctor").output
     assert "min_lock_days" in diagnosis
@@ -323,7 +321,7 @@ def test_intruder_who_holds_the_leadership_cannot_let_the_locks_expire_in_silenc
     def keep_leadership_until_reported() -> bool:
         intruder.write_documents(LEASES, lambda lease: replace(lease, holder="intruder", beats=lease.beats + 1))
         # This hides the condition `locks-overdue`.
-        intruder.write_documents(_INVENTORIES, lambda inventory: msgspec.structs.replace(inventory, locked_until_ms=0))
+        intruder.write_documents(INVENTORIES, lambda inventory: msgspec.structs.replace(inventory, locked_until_ms=0))
         alerts = site.list_alerts(since)
         return all(any(f"{name} has locks that are not renewed" in alert for alert in alerts) for name in REPOSITORIES)
 

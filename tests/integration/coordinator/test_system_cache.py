@@ -14,14 +14,16 @@ from quiesce import errors
 from quiesce.internal.v1.change_log_pb2 import SystemState
 from quiesce.v1.backup_job_pb2 import CreateBackupRequest
 from quiesce.v1.jobs_pb2 import JOB_KIND_BACKUP, JOB_STATE_SUCCEEDED, Job
-from quiesce_coordinator.cluster_state.documents import ConfirmedDocumentStore, DocumentStore, define_json_class
+from quiesce_coordinator.cluster_state.document_classes import JsonDocumentClass
+from quiesce_coordinator.cluster_state.documents import ConfirmedDocumentStore, DocumentStore
 from quiesce_coordinator.cluster_state.job_store import JobStore
 from quiesce_coordinator.cluster_state.standbys import StandbyRosterStore
 from quiesce_coordinator.repositories.access import Repositories
 from quiesce_coordinator.repositories.known_repositories import KnownRepositories
-from quiesce_coordinator.repositories.lineage import LineageChecker, LineageDecisions
+from quiesce_coordinator.repositories.lineage import LINEAGE_DECISIONS, LineageChecker, LineageDecisions
 from quiesce_coordinator.scheduling.store import PolicyStore
 from quiesce_coordinator.upkeep.pruner import Pruner
+from quiesce_core.base.unknown_fields.codec import TolerantCodec
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.server.system_cache import share_validation
@@ -32,7 +34,7 @@ from tests.support.coordinator.parts import LeadingJobs, make_context, new_repos
 from tests.support.coordinator.retention import HOUR, START, Coordinator
 
 VIRTUAL_TIME = True
-NOTES = define_json_class("Note", str, lambda _: "only")
+NOTES = JsonDocumentClass("Note", TolerantCodec(str), lambda _: "only")
 
 
 @pytest.fixture
@@ -197,9 +199,7 @@ async def test_change_by_another_coordinator_stops_a_deletion(tmp_path: Path, ch
         if change == "protection":
             await accept_another_repository(cluster, repository)
         elif change == "lineage":
-            lineage = DocumentStore(
-                cluster.connect(), define_json_class("Lineage", LineageDecisions, lambda _: "decisions")
-            )
+            lineage = DocumentStore(cluster.connect(), LINEAGE_DECISIONS)
             await lineage.store_single(LineageDecisions(abandoned_snapshots=frozenset({"s0"})))
         elif change == "leader":
             check_is_leader.side_effect = errors.CoordinatorNotLeader

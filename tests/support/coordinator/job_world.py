@@ -145,7 +145,7 @@ class SimulatedBackup:
         )
         self.job = job
         self.version = version + 1
-        return StoredDocument(RID(1, 1), self.version, job)
+        return StoredDocument(RID(1, 1), self.version, job, b"")
 
     def replace_coordinator(self) -> None:
         """The leader dies, or goes on without knowing that it is replaced. Soon another one leads."""
@@ -300,7 +300,7 @@ class Coordinator:
         return self.world.write_job(entry.version, job)
 
     async def list_newest_first(self) -> list[StoredDocument[Job]]:
-        return [StoredDocument(RID(1, 1), self.world.version, self.world.job)] if self.world.version else []
+        return [StoredDocument(RID(1, 1), self.world.version, self.world.job, b"")] if self.world.version else []
 
     async def compare_and_set(self, entry: StoredDocument[Job], job: Job) -> None:
         await self._reach_store()

@@ -14,8 +14,8 @@ from quiesce.errors import QuiesceError
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.conversion import to_protos
 from quiesce.v1 import jobs_pb2, node_pb2
-from quiesce.v1.jobs_pb2 import JobProgress
-from quiesce_coordinator.cluster_state.job_store import decode_job
+from quiesce.v1.jobs_pb2 import JOB_KIND_BACKUP, JobProgress
+from quiesce_coordinator.cluster_state.job_store import JOB_CLASSES
 from quiesce_core.schema.system import SYSTEM
 from tests.support.e2e.people import DATABASE, contents
 
@@ -70,7 +70,10 @@ class Backup(threading.Thread):
         job = self.wait_for("snapshot")
 
         def stored() -> bool:
-            stored_jobs = [decode_job(record.document()) for record in client.database(SYSTEM).scan(class_name="Job")]
+            jobs = JOB_CLASSES[JOB_KIND_BACKUP]
+            stored_jobs = [
+                jobs.decode(record.document()) for record in client.database(SYSTEM).scan(class_name=jobs.name)
+            ]
             return any((stored_job.id, stored_job.step) == (job.id, "snapshot") for stored_job in stored_jobs)
 
         with self.cluster.client() as client:

@@ -22,11 +22,11 @@ from quiesce.limits import DEFAULT_WAIT_S, RECOVERY_MEMORY_BYTES
 from quiesce.records import RID
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_size
-from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED, Job, JobProgress, StepProgress
+from quiesce.v1.jobs_pb2 import JOB_KIND_RECOVERY, JOB_STATE_SUCCEEDED, Job, JobProgress, StepProgress
 from quiesce.v1.node_pb2 import RepositoryWait
 from quiesce.v1.records_pb2 import RECORD_KIND_BLOB
 from quiesce.v1.recovery_job_pb2 import PartChanges, RecoverRequest, Recovery, RecoveryProgress, RecoveryReport
-from quiesce_coordinator.cluster_state.job_store import decode_job
+from quiesce_coordinator.cluster_state.job_store import JOB_CLASSES
 from quiesce_coordinator.jobs.recovery.model import RecoverySource, RecoveryTask
 from quiesce_coordinator.jobs.results import build_failure
 from quiesce_core.base.paths import resolve_shared_repository
@@ -93,7 +93,7 @@ class _SupervisedAttempt(RecoveryAttempt):
             raise AssertionError("a dry run must not change anything")
         rid = RID(*self._document)
         record = (await self._client.database(SYSTEM).get([rid])).get(rid)
-        job = None if record is None else decode_job(record.document())
+        job = None if record is None else JOB_CLASSES[JOB_KIND_RECOVERY].decode(record.document())
         if job is None or not is_unfinished(job) or job.attempts != self.number:
             raise JobTakenOver(job_id=self.job_id)
         if job.cancelling:

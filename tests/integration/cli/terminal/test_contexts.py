@@ -3,13 +3,23 @@
 import json
 import re
 from pathlib import Path
+from typing import Any
 
 import click
 import pytest
 
-from quiesce.contexts import ClusterContext, Contexts, get_contexts_path
-from quiesce.errors import ContextOutdated, FileUnusable, PlainTextRefused, Unavailable, UnknownContext
-from quiesce_cli.context_file import write_contexts
+from quiesce.contexts import ClusterContext, Contexts, get_contexts_path, read_contexts
+from quiesce.errors import (
+    ContextOutdated,
+    ContextsFormatUnsupported,
+    FileUnusable,
+    PlainTextRefused,
+    SecretWithoutTls,
+    Unavailable,
+    UnknownContext,
+)
+from quiesce.rpc.credentials import resolve_credentials
+from quiesce_cli.context_file import store_token, write_contexts
 from quiesce_cli.terminal import main, options
 from quiesce_cli.terminal.clients import connect_cluster
 from quiesce_cli.terminal.commands.access import context
@@ -285,3 +295,81 @@ def test_context_with_refused_token_suggests_login(
     write_contexts(Contexts(contexts={"shop": ClusterContext("p:1", "p:3", "old", ca, "of the old cluster")}))
     assert main.run(["context", "add", "shop"]) == 0
     assert "quiesce users login" in capsys.readouterr().err
+
+
+def write_document(file: Path, document: dict[str, Any]) -> bytes:
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.write_text(json.dumps(document))
+    return file.read_bytes()
+
+
+def test_commands_keep_the_fields_of_a_later_version(file: Path) -> None:
+    addresses = {"cluster": "p:1", "coordinator": "p:3", "ca": ""}
+    stored = {name: addresses | {"later": {"of": [name]}} for name in ("prod", "test")}
+    write_document(file, {"current": "prod", "later": 1, "contexts": stored})
+    for command in (["use", "test"], ["add", "prod", "--cluster", "p:2"], ["remove", "test"], ["add", "test", *PROD]):
+        assert main.run(["context", *command]) == 0
+    store_token("prod", "secret")
+
+    document = json.loads(file.read_text())
+    prod = document["contexts"]["prod"]
+    assert (document["later"], prod["later"], prod["cluster"], prod["token"]) == (1, {"of": ["prod"]}, "p:2", "secret")
+    assert "later" not in document["contexts"]["test"]
+
+
+def test_format_1_has_only_the_fields_that_version_0_7_0_accepts(file: Path) -> None:
+    write_document(file, {"format": 1})
+    assert main.run(["context", "add", "prod", *PROD]) == 0
+    document = json.loads(file.read_text())
+    assert document.keys() == {"current", "contexts"}
+    fields = {"cluster", "coordinator", "cluster_id", "ca", "token", "uses_ca_key", "verify_host"}
+    assert document["contexts"]["prod"].keys() == fields
+
+
+@pytest.mark.parametrize("ca", ["", "/etc/ca.crt"])
+def test_verify_host_is_read_from_a_prefix_of_the_ca(file: Path, ca: str) -> None:
+    write_document(file, {"contexts": {"prod": {"cluster": "p:1", "coordinator": "p:3", "ca": f"verify-host:{ca}"}}})
+    expected = ClusterContext("p:1", "p:3", ca=ca, verify_host=True)
+    assert read_contexts().find("prod") == expected
+    assert main.run(["context", "use", "prod"]) == 0
+    assert read_contexts().find("prod") == expected
+
+
+@pytest.mark.parametrize("file_format", [2, 0, "1", True, None])
+def test_file_of_another_format_is_refused_and_left_unchanged(
+    file: Path, file_format: object, capsys: pytest.CaptureFixture[str]
+) -> None:
+    content = write_document(file, {"format": file_format, "contexts": ["another structure"]})
+    assert main.run(["context", "add", "prod", *PROD, "--output", "json"]) == ContextsFormatUnsupported.exit_code
+    error = json.loads(capsys.readouterr().err)
+    assert error["reason"] == ContextsFormatUnsupported.reason
+    assert f"has format {json.dumps(file_format)}, but" in error["message"]
+    assert "Upgrade Quiesce" in error["message"]
+    with pytest.raises(ContextsFormatUnsupported):
+        write_contexts(Contexts())
+    assert file.read_bytes() == content
+
+
+@pytest.mark.parametrize("token", ["", "secret"])
+@pytest.mark.parametrize(
+    ("fields", "said"),
+    [
+        ({"CA": "ca.crt"}, "`CA`. Its correct spelling is `ca`"),
+        ({"ca": "", "Ca": "ca.crt"}, "`Ca`. Its correct spelling is `ca`"),
+        ({"ca": "", "verify-host": True}, "`verify-host`. Its correct spelling is `verify_host`"),
+        ({"ca": "", "verifyHost": True}, "`verifyHost`. Its correct spelling is `verify_host`"),
+        ({"ca_file": "ca.crt"}, "`ca_file`, but no field `ca`"),
+    ],
+)
+def test_misspelled_field_does_not_disable_tls(file: Path, fields: dict[str, Any], said: str, token: str) -> None:
+    write_document(file, {"contexts": {"prod": {"cluster": "p:1", "coordinator": "p:3", "token": token, **fields}}})
+    with pytest.raises(FileUnusable, match=f"context `prod` has the unknown field {said}"):
+        resolve_credentials("p:1")
+
+
+def test_token_is_never_sent_without_tls_even_if_a_mistake_is_not_recognized(file: Path) -> None:
+    stored = {"cluster": "p:1", "coordinator": "p:3", "ca": "", "authority": "ca.crt", "token": "secret"}
+    write_document(file, {"contexts": {"prod": stored}})
+    with pytest.raises(SecretWithoutTls):
+        resolve_credentials("p:1")
+    assert main.run(["databases", "--context", "prod"]) == SecretWithoutTls.exit_code

@@ -1,6 +1,5 @@
 """Where `verify_host` comes from, which authorities it trusts, and which servers get a saved token."""
 
-import json
 import ssl
 from pathlib import Path
 from typing import Any
@@ -124,14 +123,6 @@ def test_command_with_a_daemon_certificate_follows_the_context(
     assert find_command_credentials("db:443") == daemon_credentials
     get_contexts_path().write_text("damaged")
     assert find_command_credentials("db:443") == daemon_credentials
-
-
-def test_contexts_file_has_only_the_fields_that_version_0_6_0_accepts() -> None:
-    save_context()
-    stored = json.loads(get_contexts_path().read_text())["contexts"]["corp"]
-    assert stored.keys() == {"cluster", "coordinator", "cluster_id", "ca", "token", "uses_ca_key"}
-    # With an empty `ca`, that version would connect without TLS.
-    assert stored["ca"]
 
 
 def test_system_authorities_come_from_openssl(ca: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -22,7 +22,7 @@ from quiesce_coordinator.scheduling.policies import BackupPolicy
 from quiesce_coordinator.upkeep.lock_renewer import LockRenewer
 from quiesce_coordinator.upkeep.queue import WorkQueue
 from quiesce_coordinator.upkeep.repository_monitor import RepositoryMonitor
-from quiesce_coordinator.upkeep.results import UpkeepResults, WorkKey, WorkKind, WorkResult
+from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive import archive_format
@@ -403,9 +403,3 @@ def test_copy_command_renews_the_locks_of_its_target(
     monkeypatch.setattr("quiesce_cli.terminal.commands.backups.repository.clock_ms", lambda: site.now_ms)
     assert run(["repository", "copy", source, site.address]) == 0
     assert site.find_renewed_versions(get_first_pack_name(manifest)) == [True]
-
-
-def test_failed_renewal_is_stored_where_version_0_6_0_ignores_it() -> None:
-    results = UpkeepResults(((WorkKey(WorkKind.RENEW_LOCKS, "s3://backups"), WorkResult(1, "denied")),))
-    assert results.to_stored().failed == ()
-    assert UpkeepResults.from_stored(results.to_stored()) == results

@@ -7,14 +7,14 @@ import pytest
 
 from dev.harness.waiting import async_until
 from quiesce import errors
-from quiesce_coordinator.cluster_state.documents import DocumentClass, DocumentStore
+from quiesce_coordinator.cluster_state.document_classes import JsonDocumentClass
+from quiesce_coordinator.cluster_state.documents import DocumentStore
 from quiesce_coordinator.cluster_state.leadership import LEASES, CoordinatorLease, CoordinatorLeaseWatch, Leadership
+from quiesce_core.base.unknown_fields.codec import TolerantCodec
 from tests.support.cluster import InProcessCluster
 from tests.support.cluster.faults import hang
 
-NOTES = DocumentClass(
-    "Note", key="name", encode=lambda name: {"name": name}, decode=lambda document: str(document["name"])
-)
+NOTES = JsonDocumentClass("Note", TolerantCodec(str), get_key=lambda name: name)
 
 
 def test_lease_is_acquired_after_full_ttl_without_renewal() -> None:

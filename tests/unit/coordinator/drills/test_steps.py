@@ -93,7 +93,7 @@ class DrillHarness:
         assertions = [Assertion(database="people", query=f"SELECT {name}") for name in "abc"]
         job = build_drill_job(RunDrillRequest(repository=location, snapshot_id="s1", assertions=assertions))
         job.state = JOB_STATE_RUNNING
-        self.runner = JobRunner(self.recorded, StoredDocument(None, 1, job))
+        self.runner = JobRunner(self.recorded, StoredDocument(None, 1, job, b""))
         self.running = RunningDrill(self.runner, limits, self, self.cluster, AsyncMock(return_value=False))
 
     async def perform(self, step: DrillStep) -> None:
