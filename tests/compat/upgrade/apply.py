@@ -1,7 +1,5 @@
 """Applies logs to new stores, and prints the results. Each version runs this file with its own `quiesce_node`."""
 
-from __future__ import annotations
-
 import json
 import sys
 import tempfile
@@ -9,13 +7,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TextIO
 
-from quiesce_node import state as state_package
+from quiesce_node.state import OFFLINE_HOOKS, ReplicatedState
 from quiesce_node.store.engine import FAMILIES
 
 # Above all keys. This file imports only names that each version has.
 _KEYS_END = b"\xff" * 18
-# Versions up to 0.5 take no hooks.
-_HOOKS = {"hooks": state_package.OFFLINE_HOOKS} if hasattr(state_package, "OFFLINE_HOOKS") else {}
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,7 +24,7 @@ class Entry:
 def results(entries: list[Entry]) -> dict[str, object]:
     """Return the outcome of each entry, and all keys and values of the store after the last one."""
     with tempfile.TemporaryDirectory() as directory:
-        state = state_package.ReplicatedState(Path(directory), 1, **_HOOKS)
+        state = ReplicatedState(Path(directory), 1, hooks=OFFLINE_HOOKS)
         outcomes = [
             [outcome.SerializeToString(deterministic=True).hex() for _, outcome in state.apply([entry])]
             for entry in entries

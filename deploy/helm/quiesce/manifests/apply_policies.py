@@ -66,7 +66,7 @@ def run_command(path: str) -> ApplyFailure | None:
         return None
     try:
         error = json.loads(process.stderr.splitlines()[-1])
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         # The command crashed or was killed.
         return ApplyFailure("", ExitCode.UNEXPECTED, f"Exit code {process.returncode}. {process.stderr}")
     return ApplyFailure(error["fields"].get("cause") or error["reason"], error["exit_code"], error["message"])

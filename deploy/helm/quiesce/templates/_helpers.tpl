@@ -24,7 +24,6 @@
 {{- $repositories = append $repositories (printf "%s=%s" $name $address) }}
 {{- $_ := set $settings "QUIESCE_COORDINATOR_REPOSITORIES" (join "," $repositories) }}
 {{- end }}
-{{- /* Version 0.6.0 only warns about this variable, so it does not prevent a rollback. */}}
 {{- $lockDays := list }}
 {{- range $name, $days := .Values.minLockDays }}
 {{- $lockDays = append $lockDays (printf "%s=%d" $name (int $days)) }}
