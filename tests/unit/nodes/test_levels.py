@@ -141,9 +141,10 @@ def test_each_new_command_has_a_level() -> None:
 def test_version_list_starts_with_current_version() -> None:
     version = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
     changelog = (ROOT / "CHANGELOG.md").read_text()
-    headings = re.findall(r"^## (\S+).*\n\nCluster level (\d+)\.$", changelog, re.MULTILINE)
-    assert headings[0][1] == str(levels.LEVEL)
-    assert next(name for name, _ in headings if name != "Unreleased") == version
+    headings = re.findall(r"^## (\S+) \((.+)\)\n\nCluster level (\d+)\.$", changelog, re.MULTILINE)
+    assert headings[0][2] == str(levels.LEVEL)
+    # The packages get a new number only when that version is recorded.
+    assert next(name for name, commit, _ in headings if commit != "unreleased") == version
 
 
 async def test_joining_node_redirects_to_leader_before_level_check() -> None:
