@@ -43,7 +43,7 @@ def measure(plan: Plan, directory: Path) -> Findings:
 
 def _measure_backup_pauses(plan: Plan, directory: Path, findings: Findings) -> None:
     store = _create_store_with_tables(directory, plan.table_files)
-    cluster = Cluster(directory / "quiesce", metrics=True)
+    cluster = Cluster(directory / "quiesce", metrics=True, stable_leader=False)
     create_nodes(cluster, store)
     with cluster:
         for _ in range(plan.rounds):
@@ -110,7 +110,7 @@ def _read_apply_seconds(cluster: Cluster) -> dict[int, float]:
 
 
 def _measure_transfer_gaps(plan: Plan, directory: Path, findings: Findings) -> None:
-    cluster = Cluster(directory / "transfers", spare=plan.rounds)
+    cluster = Cluster(directory / "transfers", spare=plan.rounds, stable_leader=False)
     voter_directories = [cluster.data(node) for node in cluster.nodes]
 
     def delay_sync(sync: Sync) -> None:

@@ -45,14 +45,14 @@ def _prepare_export(directory: Path, records: int) -> Path:
     graph = directory / "graph.json.gz"
     complete = directory / "complete.json.gz"
     graph_export.write(graph, records)
-    with fresh_directory(directory) as fresh, Cluster(fresh) as cluster:
+    with fresh_directory(directory) as fresh, Cluster(fresh, stable_leader=False) as cluster:
         _command_seconds(cluster, "import", str(graph), "--database", "graph")
         _command_seconds(cluster, "export", "graph", str(complete), "--security")
     return complete
 
 
 def _quiesce(directory: Path, file: Path) -> tuple[float, float]:
-    with Cluster(directory) as cluster:
+    with Cluster(directory, stable_leader=False) as cluster:
         return (
             _command_seconds(cluster, "import", str(file), "--database", "graph"),
             _command_seconds(cluster, "export", "graph", str(directory / "export.json.gz")),

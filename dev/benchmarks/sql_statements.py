@@ -98,7 +98,7 @@ KINDS = {
 def _run_servers(plan: Plan, directory: Path) -> Iterator[dict[str, HttpSqlServer]]:
     """Provide the servers by the name of their system. The first of their `pids` answers HTTP."""
     with ExitStack() as cleanup:
-        cluster = cleanup.enter_context(Cluster(directory / "quiesce"))
+        cluster = cleanup.enter_context(Cluster(directory / "quiesce", stable_leader=False))
         port, web_pid = cleanup.enter_context(run_web_server(cluster, directory))
         servers = {"quiesce": HttpSqlServer(port, [web_pid, *(node.pid for node in cluster.nodes.values())])}
         if "orientdb" in plan.peers:

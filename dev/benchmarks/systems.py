@@ -44,7 +44,9 @@ class QuiesceSystem:
         self._is_secure = is_secure
         self._token = ""
         self._repository = repository or str(directory / "repository")
-        self.cluster = Cluster(directory, spare=1, coordinator_options={"repository": self._repository})
+        self.cluster = Cluster(
+            directory, spare=1, coordinator_options={"repository": self._repository}, stable_leader=False
+        )
         self._directory = directory
         self._stack = AsyncExitStack()
         self._rids: dict[int, RID] = {}

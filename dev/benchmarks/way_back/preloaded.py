@@ -81,7 +81,7 @@ def wait_until_quiet() -> None:
 @contextmanager
 def start_preloaded_cluster(directory: Path, records: int, *, as_vertices: bool = False) -> Iterator[PreloadedCluster]:
     """Yield a running cluster with this number of records. Afterwards, stop it and delete `directory`."""
-    daemons = Cluster(directory)
+    daemons = Cluster(directory, stable_leader=False)
     store, record_cluster = load_store(directory / "loaded", records, as_vertices=as_vertices)
     create_nodes(daemons, store)
     with (
