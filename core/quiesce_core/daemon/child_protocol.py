@@ -5,7 +5,7 @@ task is never passed on the command line, where other users could read it. The c
 each report (progress or a result), and a final one with its outcome.
 
 After a package upgrade, a daemon that has not been restarted launches children of the new version. New versions may
-therefore add optional fields to tasks and reports, but must not remove or change any. `make test-upgrade` checks this.
+therefore add optional fields to tasks and reports, but must not remove or change any. The upgrade tests check this.
 """
 
 import base64

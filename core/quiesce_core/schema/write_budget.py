@@ -1,7 +1,7 @@
 """Limits the work that a single write or schema change can cause on the replicas. See docs/decisions/0127.
 
 Each step of a write has a "price" in units of work, which is charged to the write's `WriteBudget`. One unit is at most
-one or two nanoseconds of CPU time. `make test-costly-requests` searches for work that is priced too low.
+one or two nanoseconds of CPU time. tests/robustness/costly_requests searches for work that is priced too low.
 
 A price depends only on the request, the schema and the stored records, never on a cache, a code path or a clock. All
 replicas therefore reject the same writes. For the same reason, changing a price requires a new cluster level.

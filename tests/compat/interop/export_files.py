@@ -5,7 +5,7 @@ from pathlib import Path
 
 from dev.harness.paths import EXAMPLES, ROOT
 
-# Exports of other projects, which are not copied into this one. docs/contributing.md says where they come from.
+# Exports of other projects, which are not copied into this one. `__init__.py` says where they come from.
 THIRD_PARTY = Path(os.environ.get("ORIENTDB_EXPORTS") or ROOT.parent / "shared" / "orientdb-exports")
 # Small files for one purpose each.
 CASES = ROOT / "tests" / "compat" / "interop" / "cases"

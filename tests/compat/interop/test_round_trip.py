@@ -8,7 +8,7 @@ from tests.compat.interop.export_files import THIRD_PARTY, find_export_files
 from tests.compat.interop.round_trip import RoundTripRunner
 
 LARGE_BYTES = 1 << 20
-NO_THIRD_PARTY = pytest.mark.skip(reason="no exports of other projects: see ORIENTDB_EXPORTS in docs/contributing.md")
+NO_THIRD_PARTY = pytest.mark.skip(reason="no exports of other projects: see ORIENTDB_EXPORTS in `__init__.py`")
 FILES = [
     pytest.param(path, marks=[pytest.mark.long] if path.stat().st_size > LARGE_BYTES else [])
     for path in find_export_files()

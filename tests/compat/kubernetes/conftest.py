@@ -1,4 +1,4 @@
-"""The lab of `make kubernetes`: see docs/contributing.md#the-lab."""
+"""The boxes of the lab, which `__init__.py` describes."""
 
 import os
 from collections.abc import Iterator

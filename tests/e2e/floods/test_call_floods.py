@@ -4,7 +4,7 @@ The calls are written as HTTP/2 frames, because a gRPC client in Python is slowe
 With `SOAK_CALLS=1000000`, the test for leaks is a soak test of about ten minutes. Pass `-s` to see its measurements.
 
 A flood does cause an election if the leader gets only a fraction of a core, as docs/limits.md explains. These tests
-therefore run one after another, and their folder is a shard of its own in `make test-all`.
+therefore run one after another, and their folder is a part of its own in `make test-long`.
 """
 
 import asyncio

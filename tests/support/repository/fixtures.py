@@ -46,7 +46,7 @@ def new_address(request: pytest.FixtureRequest, tmp_path: Path) -> str:
 
 
 def build_long_param(kind: str) -> object:
-    """Return a kind of repository in a bucket that only `make test-all` tries."""
+    """Return a kind of repository in a bucket that only `make test-long` tries."""
     return pytest.param(kind, marks=[pytest.mark.xdist_group("s3"), pytest.mark.long])
 
 

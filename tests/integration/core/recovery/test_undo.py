@@ -1,4 +1,4 @@
-"""The undo and the history, on the real state machine and a real archive: what `make test-undos` does not reach."""
+"""The undo and the history, on the real state machine and a real archive: what the suite `undos` does not reach."""
 
 from decimal import Decimal
 from typing import Any

@@ -1,4 +1,4 @@
-"""Recovery jobs and their service, with attempts that the test directs. `make test-crashes` has real processes."""
+"""Recovery jobs and their service, with attempts that the test directs. The suite `crashes` has real processes."""
 
 import asyncio
 import copy
