@@ -225,6 +225,15 @@ def import_authority(directory: Path, certificates: bytes, key: bytes) -> None:
     _read_authorities(directory)
 
 
+def is_authority_expired(certificates: bytes) -> bool:
+    """Return whether the issuing CA, which `export_authority` lists first, has expired."""
+    try:
+        return x509.load_pem_x509_certificate(certificates).not_valid_after_utc <= datetime.now(UTC)
+    except ValueError:
+        # `import_authority` reports the damage.
+        return False
+
+
 def mark_standby_authority(directory: Path) -> None:
     """Record that the CA in a directory is a standby's copy of its primary's CA. Raises FileUnusable."""
     text = b"This certificate authority belongs to a primary cluster. See `quiesce certs rotate --help`.\n"

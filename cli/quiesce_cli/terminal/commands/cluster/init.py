@@ -72,7 +72,12 @@ from quiesce_core.repository.storage.format_file import MAX_LOCK_DAYS
 from quiesce_core.repository.storage.protection import PLAIN_VARIABLE, Protection
 from quiesce_core.repository.storage.storage import check_repository_user
 from quiesce_core.server.access import FIRST_ADMIN, generate_token, hash_token
-from quiesce_core.server.certificates import create_authority, mark_standby_authority, trust_authorities
+from quiesce_core.server.certificates import (
+    create_authority,
+    is_authority_expired,
+    mark_standby_authority,
+    trust_authorities,
+)
 from quiesce_core.server.daemon_certificate import AUTHORITY
 from quiesce_core.snapshot.containers import COMPRESSIONS, DEFAULT_COMPRESSION, Compression
 from quiesce_core.snapshot.lineage import Lineage, select_cluster_snapshots
@@ -606,7 +611,7 @@ def _format_unusable_repository(entry: KitRepository, error: QuiesceError, direc
 def _recover_authority(prepared: PreparedRepositories, kit: RecoveryKit, authority: Path) -> KitAuthority:
     """Restore the kit's certificate authority, and return the authority for the new kit.
 
-    Create a new authority if the kit has none, if it lacks the key, or if the authority was rotated since.
+    Create a new authority if the kit has none, if it lacks the key, or if the authority was rotated or has expired.
     """
     # Consider all lineages, because the operator has not chosen one yet.
     manifest = max(prepared.manifests, key=lambda manifest: manifest.log_position.time_ms, default=None)
@@ -629,6 +634,8 @@ def _recover_authority(prepared: PreparedRepositories, kit: RecoveryKit, authori
         )
         # The status then reports an outdated kit for as long as the daemons trust the temporary authority.
         return kit.authority
+    elif is_authority_expired(kit.authority.certificates.encode()):
+        reason = "The certificate authority of this kit has expired."
     else:
         write_authority(kit.authority, authority)
         return read_authority(authority)
