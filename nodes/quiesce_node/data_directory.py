@@ -46,8 +46,11 @@ from quiesce_core.snapshot.manifest import Ancestor
 IDENTITY_FILE = "identity.json"
 # Exists while the node is still bootstrapping a new cluster with the other initial members.
 BOOTSTRAP_FILE = "meeting"
-_FORMAT = 4
 # The identity file's format versions the entire directory, because RocksDB cannot open a store without modifying it.
+# Every later release must open format 4. A higher format needs a migration that is safe against a crash, and that waits
+# until the cluster level rises, so that a rollback stays possible. tests/e2e/recovery/test_recorded_sites.py checks it.
+_FORMAT = 4
+# These are refused, because the commands in their Raft logs had other meanings. Never add a format here.
 _OLDER_FORMATS = (1, 2, 3)
 _LOCK_FILE = "lock"
 _UNFINISHED_MARKER = "bootstrap.unfinished"
@@ -141,7 +144,7 @@ class DataDirectory:
             DirectoryInUse: another process holds the lock.
             DiskFailed: the directory cannot be created or opened.
             WrongUser, FileAccessDenied: see `check_access`.
-            DataDirectoryTooOld: an older version wrote the directory. Nothing is modified, not even the lock file.
+            DataDirectoryTooOld: the directory has format 1, 2 or 3. Nothing is modified, not even the lock file.
         """
         self.check_access()
         # Check only the format version, because `quiesce nodes check` must be able to lock a damaged directory.
@@ -461,7 +464,7 @@ def read_identity(directory: Path) -> NodeIdentity | None:
 
     Raises:
         DamagedStore: the file exists but is malformed.
-        DataDirectoryTooOld: an older version wrote the directory.
+        DataDirectoryTooOld: the directory has format 1, 2 or 3.
     """
     path = directory / IDENTITY_FILE
     try:

@@ -21,6 +21,8 @@ from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.snapshot.containers import DEFAULT_COMPRESSION, Compression
 
 _FORMAT_NAME = "quiesce-recovery-kit"
+# A kit lies in a safe for years, and may hold the only keys. So `parse_kit` must keep reading every earlier version.
+# A new optional key needs no new version, because readers ignore unknown keys.
 _VERSION = 1
 _KIT_MARK = re.compile(rf"^\s*(# Quiesce recovery kit|format\s*=\s*.{_FORMAT_NAME})", re.MULTILINE)
 _GROUP_LENGTH = 4
