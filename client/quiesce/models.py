@@ -506,8 +506,7 @@ class GetHistoryResponse(Model[history_pb2.GetHistoryResponse], message=history_
         restore_points: ``list[RestorePoint]``. The restore points of the requested period, newest first, and at most
             `limit` of them. If `more` is set, the period begins with the oldest statement of this response. The
             versions of a record come without them.
-        since_position: ``TimelinePosition | None``. The positions that `since_name` and `until_name` stand for. Version
-            0.6.0 ignores the names, and sets neither.
+        since_position: ``TimelinePosition | None``. The positions that `since_name` and `until_name` stand for.
         until_position: ``TimelinePosition | None``.
     """
 
@@ -696,7 +695,7 @@ class KitReceiptStatus(Model[snapshots_pb2.KitReceiptStatus], message=snapshots_
         has_authority: ``bool``. Whether the kit contains exactly the `quiesce certs` certificate authorities that the
             coordinator trusts.
         has_protection: ``bool | None``. Whether the kit expects the id, encryption and lock period that the repository
-            has now. Otherwise it refuses the repository. Unset if version 0.6.0 wrote the receipt.
+            has now. Otherwise it refuses the repository. Unset if the kit's receipt does not record them.
     """
 
     file: str
@@ -1717,8 +1716,8 @@ class ResolvedUndo(Model[recovery_job_pb2.ResolvedUndo], message=recovery_job_pb
         ids: ``list[str]``. The statements to undo, in the order of their last writes. Empty if there are more than
             10,000, which `period` alone identifies.
         period: ``StatementPeriod | None``. Set unless the statements were selected by id.
-        schema_ids: ``list[str]``. The selected schema changes that the undo skips, because the cluster level is below
-            5.
+        schema_ids: ``list[str]``. The selected schema changes that the undo skipped below cluster level 5. Only jobs of
+            versions up to 0.7.0 have any.
         had_steps: ``bool``. Whether any of the statements consisted of several writes.
         database_id: ``int``. The `Database.id` of the database that the statements in `ids` changed. Unset if `ids` is
             empty.
@@ -2414,7 +2413,7 @@ class User(Model[users_pb2.User], message=users_pb2.User):
         locked: ``bool``. If true, the user cannot log in, and existing tokens are rejected.
         created: ``datetime | None``.
         tokens: ``list[TokenInfo]``.
-        has_password: ``bool``. Whether the user has a password. Set only in responses, and never by version 0.6.0.
+        has_password: ``bool``. Whether the user has a password. Set only in responses.
     """
 
     name: str

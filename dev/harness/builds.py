@@ -58,8 +58,8 @@ class Build:
         )
 
 
-def build_version(version: str, commit: str, python: str = sys.executable) -> Build:
-    """Build a commit in `build/VERSION` for an interpreter, unless that was done earlier.
+def build_version(version: str, commit: str) -> Build:
+    """Build a commit in `build/VERSION`, unless that was done earlier.
 
     If that path is a symbolic link, it must point to a finished build, which is used without being changed.
 
@@ -77,7 +77,7 @@ def build_version(version: str, commit: str, python: str = sys.executable) -> Bu
         if _git("worktree", "add", "--detach", str(directory), commit) != 0:
             raise VersionUnavailable(f"git cannot check out version {version} in {directory}")
     print(f"Building version {version} in {directory}. The first time takes some minutes.", flush=True)
-    if subprocess.run(["make", "build", f"PYTHON={python}"], cwd=directory, check=False).returncode != 0:
+    if subprocess.run(["make", "build", f"PYTHON={sys.executable}"], cwd=directory, check=False).returncode != 0:
         raise VersionUnavailable(f"version {version} cannot be built")
     return build
 

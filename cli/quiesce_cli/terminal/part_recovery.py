@@ -276,6 +276,7 @@ def _describe_undo(job: Job) -> list[str]:
     part = job.recovery.report.part
     lines = _summarise_undo(job)
 
+    # Only stored jobs of versions up to 0.7.0 have this field.
     if schema_ids := request.undo.resolved.schema_ids:
         lines.append(f"Skipped schema changes: {', '.join(map(format_statement_id, schema_ids))}.")
     if part.overwritten:
@@ -302,7 +303,7 @@ def _summarise_undo(job: Job) -> list[str]:
     part = report.part
     undo = request.undo.resolved
     statements = undo.total
-    # Jobs of version 0.6.0 have no count.
+    # A stored job may list its ids without a count.
     count = undo.count or len(undo.ids)
     is_single = count == 1
 

@@ -91,10 +91,7 @@ class UndoBreaksGraph(UndoSchemaConflict):
 
 
 class SchemaChangeNotUndone(NotApplied, status=Status.FAILED_PRECONDITION):
-    """The statement imported data, or created, renamed or dropped the database.
-
-    Below cluster level 5, no schema change can be undone.
-    """
+    """The statement imported data, or created, renamed or dropped the database."""
 
     template = (
         "Cannot undo statement {statement} in database `{database}`, because {reason}. Nothing was changed. {remedy}."

@@ -127,8 +127,8 @@ def _decode_typed_document(fields: dict[str, msgspec.Raw]) -> Document:
         text = bytes(raw)
         code = codes.get(name, "")
         if name == "@class":
-            # Keep only a string or null: older versions stored embedded documents whose class was another JSON
-            # value. Type codes do not apply to the class.
+            # Keep only a string or null: a stored embedded document may have another JSON value as its class.
+            # Type codes do not apply to the class.
             if text[0] in b'"n':
                 document[name] = _decode_json(text)
         elif name in shapes:

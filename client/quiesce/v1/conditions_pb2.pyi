@@ -461,7 +461,7 @@ class CoordinatorStatus(_message.Message):
     """As in NodeStatus."""
     @_builtins.property
     def min_lock_days(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
-        """The setting `min_lock_days` by repository name, with 0 for a repository without a minimum. Empty for version 0.6.0."""
+        """The setting `min_lock_days` by repository name, with 0 for a repository without a minimum."""
 
     def __init__(
         self,

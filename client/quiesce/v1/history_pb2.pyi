@@ -211,7 +211,7 @@ class GetHistoryResponse(_message.Message):
 
     @_builtins.property
     def since_position(self) -> _changes_pb2.TimelinePosition:
-        """The positions that `since_name` and `until_name` stand for. Version 0.6.0 ignores the names, and sets neither."""
+        """The positions that `since_name` and `until_name` stand for."""
 
     @_builtins.property
     def until_position(self) -> _changes_pb2.TimelinePosition: ...

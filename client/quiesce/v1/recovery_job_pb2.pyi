@@ -345,7 +345,7 @@ class ResolvedUndo(_message.Message):
 
     @_builtins.property
     def schema_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The selected schema changes that the undo skips, because the cluster level is below 5."""
+        """The selected schema changes that the undo skipped below cluster level 5. Only jobs of versions up to 0.7.0 have any."""
 
     @_builtins.property
     def earlier_ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___ArchiveRange]:

@@ -211,7 +211,7 @@ class KitReceiptStatus(_message.Message):
     """Whether the kit contains exactly the `quiesce certs` certificate authorities that the coordinator trusts."""
     has_protection: _builtins.bool
     """Whether the kit expects the id, encryption and lock period that the repository has now. Otherwise it refuses the
-    repository. Unset if version 0.6.0 wrote the receipt.
+    repository. Unset if the kit's receipt does not record them.
     """
     def __init__(
         self,
@@ -838,7 +838,7 @@ class UnpinSnapshotRequest(_message.Message):
     snapshot_id: _builtins.str
     confirm: _builtins.bool
     """If false, and the snapshot has several pins, the call fails with RETENTION_NOT_CONFIRMED and lists them. If unset,
-    all pins are removed, because clients of version 0.6.0 cannot confirm.
+    all pins are removed.
     """
     def __init__(
         self,

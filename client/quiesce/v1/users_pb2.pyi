@@ -36,7 +36,7 @@ class User(_message.Message):
     """If true, the user cannot log in, and existing tokens are rejected."""
     created_ms: _builtins.int
     has_password: _builtins.bool
-    """Whether the user has a password. Set only in responses, and never by version 0.6.0."""
+    """Whether the user has a password. Set only in responses."""
     @_builtins.property
     def roles(self) -> _containers.RepeatedScalarFieldContainer[_access_pb2.Role.ValueType]: ...
     @_builtins.property

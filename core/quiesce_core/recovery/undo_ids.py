@@ -14,7 +14,7 @@ _SUFFIX_MASK = (1 << 20) - 1
 # Clients store the current hour in the suffix. The following values correspond to hours in the year 2089.
 _RECOVERY = 0xFFFFD
 _UNDO = 0xFFFFE
-# Older archives use this suffix for an undo of several statements.
+# Archives from before 0.6.0 may use this suffix for an undo of several statements.
 _OLD_UNDO = 0xFFFFF
 
 

@@ -14,6 +14,7 @@ from typing import NamedTuple
 from quiesce.errors import (
     ChangesSinceNotArchived,
     InvalidRequest,
+    LevelTooLow,
     NoArchive,
     OutsideRecoveryWindow,
     SchemaChangeNotUndone,
@@ -25,8 +26,6 @@ from quiesce.records.changes import format_statement_id, format_statement_ids
 from quiesce.text import format_time
 from quiesce.v1.changes_pb2 import Change, StatementPeriod
 from quiesce.v1.recovery_job_pb2 import (
-    ON_CONFLICT_OVERWRITE,
-    ON_CONFLICT_SKIP,
     ArchiveRange,
     RecoverRequest,
     ResolvedUndo,
@@ -50,7 +49,6 @@ from quiesce_core.repository.snapshots.targets import resolve_position
 ChangeFilter = Callable[[Change], bool]
 # A statement's id and its user. Any client can copy the id of another user's statement.
 _StatementKey = tuple[int, str]
-_HOW_TO_RAISE_LEVEL = "To see why the level has not risen yet, run `quiesce nodes level`"
 
 
 class ClusterState(NamedTuple):
@@ -90,6 +88,7 @@ def resolve_undo(
         UnknownSnapshot, AmbiguousLabel, ChangesSinceNotArchived: the name is unknown, or the archive does not cover it.
         UndoInSelection: the selected period contains an undo, but not all the statements that it reverted.
         SchemaChangeNotUndone: a statement cannot be undone. The error suggests a command to use instead.
+        LevelTooLow: the cluster cannot yet undo a schema change, or more statements than the log can list.
         NoArchive, ArchiveGap: changes are missing at a promotion after the statements.
     """
     undo = request.undo
@@ -105,12 +104,15 @@ def resolve_undo(
         selection = _select_by_id(history, set(undo.statement_ids), matches)
     else:
         selection = _select_period(history, request, matches)
-    summary = _Summary(can_change_schema=cluster.level >= UNDO_LEVEL)
+    summary = _Summary()
     with closing(scan_history_backwards(history, selection.after)) as changes:
         for position, change in changes:
             if (change.statement_id, change.user) in selection.keys and matches(change):
                 summary.add_earlier_change(position, change)
-    total = _check_summary(history, request, summary)
+    total = _check_summary(history, summary)
+    # Refuse before the first write, because the nodes would only refuse the step that needs the level.
+    if cluster.level < UNDO_LEVEL and (summary.changes_schema or len(summary.ids) > UNDO_STATEMENTS):
+        raise LevelTooLow(level=cluster.level, needed=UNDO_LEVEL)
 
     position_before = total.begin.previous()
     # The two positions differ only if the statements ran between a standby's promotion and its first snapshot.
@@ -118,7 +120,6 @@ def resolve_undo(
     resolved = ResolvedUndo(
         total=summarize_statement(total),
         count=len(summary.ids),
-        schema_ids=reversed(summary.skipped_ids),
         had_steps=summary.had_steps,
         selected_ranges=map(ChangeRange.to_message, history.list_ranges(position_before, total.end)),
         later_ranges=map(ChangeRange.to_message, history.list_ranges(total.end)),
@@ -141,8 +142,8 @@ def _identify_statements(
 ) -> None:
     """Store the statements in two forms, as far as possible: as a period, and as a list of ids.
 
-    Each form has its own database id. A coordinator of version 0.6.0, which may take over the job, reads only the list.
-    Without a list, it finds no database and fails, instead of reporting that there was nothing to undo.
+    The period lets a caller repeat exactly the selection of a dry run. The list goes into the log, so that the history
+    can name the statements that were undone. The protocol gives each form its own database id.
     """
     if period is not None:
         resolved.period.CopyFrom(period)
@@ -193,7 +194,7 @@ class _PeriodStatements:
         if is_in_period:
             self.first = position
             self.keys.add(key)
-            _check_statement_count(len(self.keys), UNDO_PERIOD_STATEMENTS)
+            _check_statement_count(len(self.keys))
         if key not in self.keys:
             return False
         self.begin = position
@@ -335,10 +336,12 @@ def _check_undos_are_inside(
             raise UndoInSelection(statement=format_statement_id(change.statement_id), undone=undone)
 
 
-def _check_statement_count(count: int, limit: int, hint: str = "") -> None:
-    if count > limit:
-        detail = f"more than {limit:,} statements match{hint}. Undo shorter periods, starting with the newest"
-        raise InvalidRequest(detail=detail)
+def _check_statement_count(count: int) -> None:
+    if count > UNDO_PERIOD_STATEMENTS:
+        raise InvalidRequest(
+            detail=f"more than {UNDO_PERIOD_STATEMENTS:,} statements match. Undo shorter periods, starting with the "
+            "newest"
+        )
 
 
 # --- summarizing them
@@ -353,8 +356,6 @@ class _PlacedChange(NamedTuple):
 class _Summary:
     """What the selected statements did together. Add their changes newest first."""
 
-    # Whether the cluster level lets an undo change the schema.
-    can_change_schema: bool
     # One statement that spans all the statements and sums their counts. It has the id of the first.
     total: ArchivedStatement | None = None
     # The statements, in reverse order of their last writes. Only the keys are used.
@@ -362,11 +363,9 @@ class _Summary:
     users: set[str] = field(default_factory=set)
     names_by_database_id: dict[int, str] = field(default_factory=dict)
     had_steps: bool = False
+    changes_schema: bool = False
     # The oldest change that no undo can revert.
     irreversible: _PlacedChange | None = None
-    # The schema changes that only the cluster level prevents, and the oldest of them.
-    skipped_ids: list[int] = field(default_factory=list)
-    first_skipped: _PlacedChange | None = None
 
     def add_earlier_change(self, position: HistoryPosition, change: Change) -> None:
         self.names_by_database_id.setdefault(change.database_id, change.database)
@@ -374,10 +373,7 @@ class _Summary:
             if describe_irreversible(change):
                 self.irreversible = _PlacedChange(position, change)
                 return
-            if not self.can_change_schema:
-                self.skipped_ids.append(change.statement_id)
-                self.first_skipped = _PlacedChange(position, change)
-                return
+            self.changes_schema = True
         else:
             self.had_steps |= change.statement_id in self.ids
 
@@ -389,11 +385,10 @@ class _Summary:
         self.total.statement_id = change.statement_id
 
 
-def _check_summary(history: ClusterHistory, request: RecoverRequest, summary: _Summary) -> ArchivedStatement:
+def _check_summary(history: ClusterHistory, summary: _Summary) -> ArchivedStatement:
     """Check that the selected statements can be undone, and return their total."""
     if summary.irreversible is not None:
-        reason = describe_irreversible(summary.irreversible.change)
-        raise _build_refusal(history, summary.irreversible, reason)
+        raise _build_refusal(history, summary.irreversible)
     if len(summary.names_by_database_id) > 1:
         names = ", ".join(f"`{name}`" for name in reversed(summary.names_by_database_id.values()))
         raise InvalidRequest(
@@ -401,16 +396,6 @@ def _check_summary(history: ClusterHistory, request: RecoverRequest, summary: _S
         )
 
     total = summary.total
-    if not summary.can_change_schema:
-        hint = f", which is the limit below cluster level {UNDO_LEVEL}"
-        _check_statement_count(len(summary.ids) + len(summary.skipped_ids), UNDO_STATEMENTS, hint)
-    skips_conflicts = request.on_conflict in (ON_CONFLICT_SKIP, ON_CONFLICT_OVERWRITE)
-    if summary.first_skipped is not None and (total is None or not skips_conflicts):
-        reason = f"it changed the schema, and undoing that requires cluster level {UNDO_LEVEL}"
-        hints = [_HOW_TO_RAISE_LEVEL]
-        if total is not None:
-            hints.append('To undo only the other statements, add `on_conflict="skip"`')
-        raise _build_refusal(history, summary.first_skipped, reason, *hints)
     if total is None:
         raise UnknownStatement(statement="other than undos in this period", repository=history.repository.location)
     # The cluster itself, which finishes an index build, has no user name.
@@ -418,7 +403,7 @@ def _check_summary(history: ClusterHistory, request: RecoverRequest, summary: _S
     return total
 
 
-def _build_refusal(history: ClusterHistory, refused: _PlacedChange, reason: str, *hints: str) -> SchemaChangeNotUndone:
+def _build_refusal(history: ClusterHistory, refused: _PlacedChange) -> SchemaChangeNotUndone:
     """Build the error for a change that cannot be undone. It suggests a command that reverses the change."""
     position, change = refused
     schema = change.schema
@@ -450,7 +435,7 @@ def _build_refusal(history: ClusterHistory, refused: _PlacedChange, reason: str,
     else:
         remedy = f"To recover the old database under a new name, run `{recover} --as {copy_name}`"
     return SchemaChangeNotUndone(
-        statement=statement_id, database=name, reason=reason, remedy=". ".join([remedy, *hints])
+        statement=statement_id, database=name, reason=describe_irreversible(change), remedy=remedy
     )
 
 

@@ -33,7 +33,7 @@ def compile_pattern(text: str) -> Pattern:
     """
     result, steps = _compile_cached(text, PATTERN_STEPS)
     if steps > PATTERN_STEPS:
-        # Only older versions of Quiesce accepted such a costly pattern. It must keep working, so lift the limit.
+        # A stored schema may have a pattern that is too costly for a new one. It must keep working, so lift the limit.
         result, _ = _compile_cached(text, None)
     if isinstance(result, str):
         raise ValueError(result)  # noqa: TRY004 - the text is wrong, not its type

@@ -49,6 +49,5 @@ class CertificateExpiry(NamedTuple):
 
 
 def _expires_soon(expires_ms: int, lifetime_ms: int, now_ms: int) -> bool:
-    # Version 0.6.0 does not report the lifetime.
-    warning_ms = min(EXPIRY_WARNING_MS, lifetime_ms * _WARNING_SHARE_OF_LIFETIME) if lifetime_ms else EXPIRY_WARNING_MS
+    warning_ms = min(EXPIRY_WARNING_MS, lifetime_ms * _WARNING_SHARE_OF_LIFETIME)
     return 0 < expires_ms < now_ms + warning_ms

@@ -20,7 +20,6 @@ from quiesce.client.watch import join_fragments
 from quiesce.errors import (
     AwaitingReplacement,
     DeadlineExceeded,
-    InvalidRequest,
     NodeAbstains,
     NodeRepairing,
     NoMajorityAgrees,
@@ -163,9 +162,7 @@ class MajorityReader:
     async def flush_streams(self) -> None:
         """Ask the source of each open stream to send all committed changes now. A new stream does that by itself."""
         for source in set(self._stream_sources):
-            # A node of version 0.6.0 does not know the method. Its stream delivers the changes within a second.
-            with contextlib.suppress(InvalidRequest):
-                await self._calls.connections.call(source, internal_rpc.ChangeLog.FlushWatches(), self._calls.timeout_s)
+            await self._calls.connections.call(source, internal_rpc.ChangeLog.FlushWatches(), self._calls.timeout_s)
 
     async def _stream_from(
         self, source: str, request: WatchRequest, attempts: RetryState

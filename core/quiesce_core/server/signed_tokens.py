@@ -3,8 +3,8 @@
 A token is a JSON Web Token (JWT), signed with the daemon's private key, with the certificate in its header (RFC 7515,
 section 4.1.6). Coordinators and nodes therefore need no other secret, and can authenticate even without a leader.
 
-The certificates of intermediate authorities are in a header field of their own, because version 0.6.0 rejects a token
-with more than one certificate in `x5c`.
+The certificates of intermediate authorities are in the header field `intermediates`, and `x5c` has only the daemon's
+certificate. This layout is also a stored format, because promotion markers contain signed statements.
 """
 
 import base64
@@ -28,9 +28,6 @@ from quiesce_core.server.key_pair import KeyPair, read_key_pair
 
 _TOKEN_TTL_S = 600
 _INTERMEDIATES_FIELD = "intermediates"
-# The largest token that version 0.6.0 always accepts. That version keeps gRPC's default limit of 8 KiB of metadata, and
-# a forwarded call contains two tokens.
-_SMALL_TOKEN_BYTES = 3_500
 # What the libraries raise for a token or a certificate that they cannot parse.
 _PARSE_ERRORS = (
     jwt.PyJWTError,
@@ -109,13 +106,12 @@ def _sign_claims(key_pair: KeyPair, claims: dict[str, Any]) -> str:
     # A root is useless in a token, because the receiver trusts only its own `ca.crt`.
     intermediates = [issuer for issuer in dict.fromkeys(issuers) if not is_root(issuer)]
     token = _encode_claims(certificate, intermediates, private_key, claims)
-    if intermediates and len(token) > _SMALL_TOKEN_BYTES:
-        # A cluster that upgrades from 0.6.0 has its intermediates in every `ca.crt`, and sending them too could exceed
-        # that version's limit. A small token keeps them, because the receiver's `ca.crt` may differ from ours.
+    if _exceeds_limits(token, intermediates):
+        # Rely on `ca.crt` only as a last resort, because the receiver's file may differ from ours.
         intermediates = _omit_trusted(intermediates, certificate_path.with_name("ca.crt"))
         token = _encode_claims(certificate, intermediates, private_key, claims)
 
-    if len(intermediates) > DAEMON_TOKEN_INTERMEDIATES or len(token) > DAEMON_TOKEN_BYTES:
+    if _exceeds_limits(token, intermediates):
         raise FileUnusable(
             file=certificate_path,
             detail=f"a token with its {len(intermediates)} intermediates has {len(token)} bytes, but the limits are "
@@ -123,6 +119,10 @@ def _sign_claims(key_pair: KeyPair, claims: dict[str, Any]) -> str:
             "ca.crt of all daemons",
         )
     return token
+
+
+def _exceeds_limits(token: str, intermediates: Sequence[x509.Certificate]) -> bool:
+    return len(intermediates) > DAEMON_TOKEN_INTERMEDIATES or len(token) > DAEMON_TOKEN_BYTES
 
 
 def _omit_trusted(intermediates: list[x509.Certificate], authorities_path: Path) -> list[x509.Certificate]:

@@ -191,7 +191,7 @@ def _get_log_order_key(manifest: Manifest) -> tuple[int, int, int, str]:
 
 
 def _find_reused_cluster_ids(sorted_manifests: Sequence[Manifest]) -> set[str]:
-    """Return the ids that several clusters have used. This can happen because old versions used the name as the id.
+    """Return the ids that several clusters have used. In manifests of 0.1 and 0.2, the id is the name.
 
     Within one log, log time never decreases. A decrease in `sorted_manifests`, which is in log order, proves reuse.
     """

@@ -181,7 +181,7 @@ class Totals(msgspec.Struct, frozen=True):
     bytes_raw: Count
     bytes_stored: Count
     bytes_read: Count
-    # The objects that the backup has added, including a published manifest. Up to version 0.6.0, only the packs.
+    # The objects that the backup has added, including a published manifest. In manifests up to 0.6.0, only the packs.
     bytes_uploaded: Count
     # Pack bytes that the backup downloaded from the repository, mostly the bases of deltas.
     bytes_downloaded: Count = 0

@@ -78,7 +78,7 @@ def test_folder_of_root_raises_a_condition_and_only_markers_stop_backups(site: C
             condition["detail"] for condition in status["conditions"] if condition["kind"] == "upkeep-failed"
         )
 
-    # This is what `sudo quiesce repository check` used to leave behind.
+    # This is what a program leaves behind that ran as root in the repository.
     checks = site.repository / "checks"
     checks.mkdir(0o700)
     leftover = site.repository / "snapshots" / ".lost.1-ab.part"

@@ -61,7 +61,7 @@ class Case:
         return f"{self.target}, {self.damage}, {self.state} {role}{second_event}{sequel}"
 
 
-# The first two once made a node serve wrong records. The third left a cluster without a leader.
+# If they go unnoticed, the first two make a node serve wrong records, and the third leaves a cluster without a leader.
 _REGRESSIONS = (
     Case(0, Target.MANIFEST, Damage.TAIL_CUT, NodeState.STOPPED, sequel=Sequel.ROLLING_RESTART),
     Case(1, Target.OLD_WAL, Damage.EMPTIED, NodeState.KILLED),

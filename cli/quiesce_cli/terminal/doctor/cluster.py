@@ -91,7 +91,7 @@ def _list_healthy_kit_texts(report: HealthReport) -> list[str]:
     if all(any(receipt.has_protection for receipt in status.kits.receipts) for status in report.repositories):
         return [_HEALTHY_TEXTS[Topic.KIT]]
     text = (
-        "The recovery kit has the current keys, but version 0.6.0 did not record which locks it expects. "
+        "The recovery kit has the current keys, but its receipt does not record which locks it expects. "
         "To check them from now on, write the kit again: see `quiesce repository kit write --help`."
     )
     return [text]
@@ -99,9 +99,6 @@ def _list_healthy_kit_texts(report: HealthReport) -> list[str]:
 
 def _diagnose_lock_settings(report: HealthReport) -> Iterator[Diagnosis]:
     """Yield a warning for each coordinator whose `min_lock_days` would allow shorter locks than a repository has."""
-    # Version 0.6.0 does not start with this setting, so it must not be added while a rollback is possible.
-    if any(condition.kind == ConditionKind.UPGRADE_UNFINISHED for condition in report.conditions):
-        return
     lock_days = {status.name: status.actual.lock_days for status in report.repositories}
     for coordinator in report.coordinators:
         settings = [

@@ -207,12 +207,7 @@ class AsyncSnapshotRecords(ServiceClient):
             repository=repository,
             max_response_bytes=MESSAGE_BYTES,
         )
-        history = await self._stream_result(call)
-        has_name = isinstance(since, str) or isinstance(until, str)
-        if has_name and not (history.HasField("since_position") or history.HasField("until_position")):
-            # Version 0.6.0 ignores the names, and has returned other statements too.
-            raise InvalidRequest(detail="this coordinator is too old to accept a name here. Pass a time instead")
-        return models.GetHistoryResponse.from_proto(history)
+        return models.GetHistoryResponse.from_proto(await self._stream_result(call))
 
 
 class AsyncServedDatabase:

@@ -104,7 +104,7 @@ class ChangeLogServicer(object):
 
     def FlushWatches(self, request, context):
         """Makes this node's open WatchAll streams send all committed changes and their position now. Otherwise, they send
-        them with a delay of up to a second, to save CPU time. Nodes of version 0.6.0 do not offer this method.
+        them with a delay of up to a second, to save CPU time.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

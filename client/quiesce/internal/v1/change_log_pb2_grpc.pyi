@@ -42,7 +42,7 @@ class ChangeLogStub:
     """
     FlushWatches: _grpc.UnaryUnaryMultiCallable[_change_log_pb2.FlushWatchesRequest, _change_log_pb2.FlushWatchesResponse]
     """Makes this node's open WatchAll streams send all committed changes and their position now. Otherwise, they send
-    them with a delay of up to a second, to save CPU time. Nodes of version 0.6.0 do not offer this method.
+    them with a delay of up to a second, to save CPU time.
     """
     ConfirmChanges: _grpc.UnaryUnaryMultiCallable[_change_log_pb2.ConfirmChangesRequest, _change_log_pb2.ConfirmChangesResponse]
     """Checks whether this replica stores the same changes that another replica sent in a WatchAll response.
@@ -81,7 +81,7 @@ class ChangeLogAsyncStub(ChangeLogStub):
     """
     FlushWatches: _aio.UnaryUnaryMultiCallable[_change_log_pb2.FlushWatchesRequest, _change_log_pb2.FlushWatchesResponse]  # type: ignore[assignment]
     """Makes this node's open WatchAll streams send all committed changes and their position now. Otherwise, they send
-    them with a delay of up to a second, to save CPU time. Nodes of version 0.6.0 do not offer this method.
+    them with a delay of up to a second, to save CPU time.
     """
     ConfirmChanges: _aio.UnaryUnaryMultiCallable[_change_log_pb2.ConfirmChangesRequest, _change_log_pb2.ConfirmChangesResponse]  # type: ignore[assignment]
     """Checks whether this replica stores the same changes that another replica sent in a WatchAll response.
@@ -129,7 +129,7 @@ class ChangeLogServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_change_log_pb2.FlushWatchesResponse, _abc.Awaitable[_change_log_pb2.FlushWatchesResponse]]:
         """Makes this node's open WatchAll streams send all committed changes and their position now. Otherwise, they send
-        them with a delay of up to a second, to save CPU time. Nodes of version 0.6.0 do not offer this method.
+        them with a delay of up to a second, to save CPU time.
         """
 
     @_abc_1.abstractmethod

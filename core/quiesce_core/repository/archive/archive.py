@@ -38,7 +38,6 @@ from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
 from quiesce_core.repository import markers
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive_format import (
-    RESTORE_POINT_PLACEHOLDER,
     ArchivedCheckpoint,
     ArchivedRestorePoint,
     ArchiveSpan,
@@ -261,7 +260,7 @@ class Archive:
             until=until,
             until_ms=until_ms,
             gap=gap,
-            checkpoints=_extract_checkpoints(events) + (RESTORE_POINT_PLACEHOLDER,) * len(restore_points),
+            checkpoints=_extract_checkpoints(events),
             clock_jumps=_extract_clock_jumps(events),
             skewed_ms=((end.time_ms, until_ms),) if is_skewed else (),
             restore_points=tuple(restore_points),

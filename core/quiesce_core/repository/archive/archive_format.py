@@ -67,8 +67,8 @@ class ArchivedRestorePoint(msgspec.Struct, frozen=True):
     request_id: str
 
 
-# A span has one of these among its checkpoints for each restore point. Version 0.6.0 omits restore points from the
-# summaries that it writes, but keeps all checkpoints, so they reveal the omission. No snapshot has the index 0.
+# A change file of version 0.7.0 has one of these among its checkpoints for each restore point. A summary of version
+# 0.6.0 has the checkpoints of its files without their restore points. No snapshot has the index 0.
 RESTORE_POINT_PLACEHOLDER = ArchivedCheckpoint(index=0, log_time_ms=0, time_ms=0)
 
 
@@ -85,14 +85,14 @@ class ArchiveSpan(msgspec.Struct, frozen=True, kw_only=True):
     gap: str = ""
     checkpoints: tuple[ArchivedCheckpoint, ...] = ()
     clock_jumps: tuple[ClockJump, ...] = ()
-    # The intervals in which the nodes' and the archiver's clocks disagreed. None if an older version wrote the span.
+    # The intervals in which the nodes' and the archiver's clocks disagreed. None in some spans from before 0.6.0.
     skewed_ms: tuple[tuple[Time, Time], ...] | None = None
     # Their positions are at most `until`, but may precede the span.
     restore_points: tuple[ArchivedRestorePoint, ...] = ()
 
     @property
     def omits_restore_points(self) -> bool:
-        """Whether this span is from a summary in which version 0.6.0 has left out the restore points of its files."""
+        """Whether this span is from a summary that lacks the restore points of its files."""
         return self.checkpoints.count(RESTORE_POINT_PLACEHOLDER) > len(self.restore_points)
 
     def find_checkpoint(self, snapshot: Manifest) -> ArchivedCheckpoint | None:

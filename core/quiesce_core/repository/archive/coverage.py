@@ -136,7 +136,7 @@ class ArchiveCoverage:
 
 
 def _get_span(header: ChangeFileHeader) -> ArchiveSpan:
-    """Return a file's span. Older versions recorded no clock skew, so infer it if the span ends in the future."""
+    """Return a file's span. If it was stored without `skewed_ms`, infer skew from an end in the future."""
     span = header.span
     if span.skewed_ms is None and span.until_ms - header.written_ms > CLOCK_TOLERANCE_MS:
         return replace(span, skewed_ms=((min(span.after_ms, header.written_ms), span.until_ms),))

@@ -123,7 +123,7 @@ class LineageRule:
         return None
 
     def _infer_takeover(self, ancestor: Ancestor, marker: PromotionMarker) -> Takeover | None:
-        """Infer the takeover for a marker from an older version, whose manifests record a promotion like a restore.
+        """Infer the takeover for a marker without one. The manifests beside it record a promotion like a restore.
 
         Returns None unless the archive proves that ending the history there would hide no write.
         """

@@ -35,7 +35,7 @@ class PromotionMarker(msgspec.Struct, frozen=True):
     successor_id: Annotated[str, msgspec.Meta(max_length=100)] = ""
     # Empty if the successor has no certificates.
     signature: str = ""
-    # None in a cancellation, and in markers written by older versions.
+    # None in a cancellation, and in some markers from before 0.6.0.
     takeover: Takeover | None = None
     # Set only in a standby's claim, which has no successor and therefore never stops a primary.
     claimant_id: Annotated[str, msgspec.Meta(max_length=100)] = ""

@@ -215,8 +215,7 @@ def _decrypt_slot(slot: KeySlot, repository_id: str, key: str) -> tuple[MasterKe
 def find_typing_error(repository_id: str, slots: Mapping[str, KeySlot], typed_keys: Sequence[str]) -> str:
     """Describe a single typo that prevents a key from opening a slot, or return an empty string.
 
-    Each possible correction is tried on the slots. This also works for keys from older versions, because it needs
-    no checksum in the key itself.
+    Each possible correction is tried on the slots. A key therefore needs no checksum of its own.
     """
     random_key_slots = [slot for slot in slots.values() if not slot.passphrase]
     for number, typed_key in enumerate(typed_keys, 1):

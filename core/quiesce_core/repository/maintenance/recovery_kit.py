@@ -67,8 +67,8 @@ class KitReceipt(msgspec.Struct, frozen=True, kw_only=True):
     """A record, without secrets, of what a kit contains about one repository.
 
     `slots` are the key slots that the kit's keys open. `authorities` and `external_authorities` are the
-    fingerprints of its certificate authorities. They are separate, because version 0.6.0 compares only the first.
-    `protection` is None in the receipts of that version.
+    fingerprints of its certificate authorities. A receipt of version 0.6.0 has no `external_authorities`, and its
+    `protection` is None.
     """
 
     file: Annotated[str, msgspec.Meta(max_length=4_096)]

@@ -104,7 +104,7 @@ def resolve_name(
     if is_snapshot_id(name) and has_snapshot(repository, name):
         return NamedSnapshot(name)
     if not is_valid_name(name):
-        # Earlier versions accepted any label. One that looks like a time, for example, does not name its snapshot.
+        # A manifest up to 0.6.0 can have any label. One that looks like a time does not name its snapshot.
         raise UnknownSnapshot(snapshot_id=name, repository=repository.location)
     # Restore points come before labels, so that a later label cannot hide one.
     expired_error = None

@@ -69,17 +69,16 @@ def make_locked_report(receipt: KitReceiptStatus, **min_lock_days: int) -> Healt
     return report
 
 
-def test_missing_lock_setting_is_named_once_the_upgrade_has_finished() -> None:
+def test_missing_lock_setting_is_named() -> None:
     # The kit is outdated, as after a move to a company's certificates. That must not hide the warning.
     own_receipt = KitReceiptStatus(has_authority=False)
     report = make_locked_report(own_receipt, default=0)
     [problem] = filter_problems(diagnose_cluster(report))
     assert "`min_lock_days.default = 14`" in problem.remedy
 
-    report.MergeFrom(make_report(ConditionKind.UPGRADE_UNFINISHED))
     has_setting = make_locked_report(own_receipt, default=14)
-    old_coordinator = make_locked_report(own_receipt)
-    for quiet_report in (report, has_setting, old_coordinator):
+    lacks_repository = make_locked_report(own_receipt)
+    for quiet_report in (has_setting, lacks_repository):
         assert not any(finding.check == "locks" for finding in diagnose_cluster(quiet_report))
 
 

@@ -368,29 +368,30 @@ def test_what_cannot_be_reverted_is_refused_before_any_change(site: ArchivedSite
             site.undo(statement_id)
 
 
-def test_below_level_5_schema_changes_are_refused_or_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_below_level_5_only_a_list_of_record_changes_is_undone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     site = ArchivedSite(tmp_path, level=4)
     site.sql("CREATE CLASS Old", "CREATE CLASS Note")
+    drop = site.run("DROP CLASS Old")
     name = mark(site)
-    drop = format_statement_id(site.run("DROP CLASS Old"))
     site.sql("INSERT INTO Note SET n = 1", "INSERT INTO Note SET n = 2")
-    remedy = f'level 5.*`quiesce recover --before {drop} --database people --class Old`.*on_conflict="skip"'
-    with pytest.raises(SchemaChangeNotUndone, match=remedy):
-        site.undo([], since_name=name, database=NAME)
+    with pytest.raises(LevelTooLow, match=r"requires cluster level .* 5, but the cluster is at level 4"):
+        site.undo([drop], "skip")
 
     with monkeypatch.context() as patch:
-        patch.setattr(undo_selection, "UNDO_STATEMENTS", 2)
-        with pytest.raises(InvalidRequest, match="more than 2 statements match, which is the limit below"):
-            site.undo([], "skip", since_name=name, database=NAME)
+        patch.setattr(undo_selection, "UNDO_STATEMENTS", 1)
+        with pytest.raises(LevelTooLow):
+            site.undo([], since_name=name, database=NAME)
     note = create({}, class_name="Note")
     with pytest.raises(LevelTooLow):
         site.cluster.run_with_client(lambda client: client.raw.write(NAME, [note], undoes_period=StatementPeriod()))
 
-    report = site.undo([], "skip", since_name=name, database=NAME)
-    assert f"Skipped schema changes: {drop}" in describe_result(
-        Job(recovery=Recovery(report=report, request=site.last_request))
-    )
+    report = site.undo([], since_name=name, database=NAME)
     assert report.part.deleted == 2
+
+    # A stored job of version 0.7.0 may have skipped schema changes instead.
+    site.last_request.undo.resolved.schema_ids.append(drop)
+    stored_job = Job(recovery=Recovery(report=report, request=site.last_request))
+    assert f"Skipped schema changes: {format_statement_id(drop)}" in describe_result(stored_job)
 
 
 def create_notes(kind: str) -> list[str]:

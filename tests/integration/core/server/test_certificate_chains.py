@@ -311,7 +311,7 @@ def test_token_check_agrees_with_tls_about_generated_policies(authorities: list[
     "set_up",
     [
         SetUp(authorities=[[], [], []]),
-        # Version 0.6.0 works with these authorities, which the rules of the public web reject.
+        # TLS works with these authorities, although the rules of the public web reject them.
         SetUp(authorities=[["ed25519"]]),
         SetUp(authorities=[["version 1"]], leaf=["no key ids", "no purposes"]),
         SetUp(leaf=["upper case"]),
@@ -526,7 +526,7 @@ def test_chain_that_is_too_large_for_a_token_works_from_the_trusted_file(tmp_pat
 def test_malformed_and_oversized_chains_are_refused(tmp_path: Path) -> None:
     directory = install(SetUp(), tmp_path)
     header = jwt.get_unverified_header(sign(directory))
-    # Version 0.6.0 insists on this.
+    # The intermediates have a field of their own, so this has only the daemon's certificate.
     (encoded_leaf,) = header["x5c"]
     assert x509.load_der_x509_certificate(base64.b64decode(encoded_leaf)).subject.rfc4514_string() == "CN=daemon"
 

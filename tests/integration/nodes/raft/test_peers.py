@@ -235,7 +235,7 @@ def test_single_voter_uses_own_clock(clocks: PeerClocks) -> None:
 
 def test_quorum_time_is_unknown_without_majority(clocks: PeerClocks) -> None:
     assert clocks.get_quorum_time_ms(THREE, 1, NOW_MS) == 0
-    # A node running an older version reports no time, and non-voters are ignored.
+    # A message without a time is ignored, and so are non-voters.
     clocks.record_peer_time(2, 0)
     clocks.record_peer_time(4, NOW_MS)
     assert clocks.get_quorum_time_ms(THREE, 1, NOW_MS) == 0

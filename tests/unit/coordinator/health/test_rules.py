@@ -199,7 +199,9 @@ def test_backup_that_waits_for_an_outage_is_reported(elapsed_ms: int, problem: s
 def test_first_certificate_to_expire_in_the_chain_is_reported(
     certificate_days: int, authority_days: int, expected: dict[str, Severity]
 ) -> None:
-    expiry = CertificateExpiry("daemon", NOW_MS + certificate_days * DAY_MS, NOW_MS + authority_days * DAY_MS)._asdict()
+    expiries_ms = NOW_MS + certificate_days * DAY_MS, NOW_MS + authority_days * DAY_MS
+    lifetimes_ms = 365 * DAY_MS, 3_650 * DAY_MS
+    expiry = CertificateExpiry("daemon", *expiries_ms, *lifetimes_ms)._asdict()
     for conditions in (find_problems(expiry), find_problems(coordinators=[CoordinatorStatus(answers=True, **expiry)])):
         assert {kind: condition.severity for kind, condition in conditions.items()} == expected
 

@@ -14,7 +14,11 @@ from quiesce.text import clock_ms
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive
-from quiesce_core.repository.archive.archive_format import ArchivedRestorePoint, SummaryHeader
+from quiesce_core.repository.archive.archive_format import (
+    RESTORE_POINT_PLACEHOLDER,
+    ArchivedRestorePoint,
+    SummaryHeader,
+)
 from quiesce_core.repository.archive.coverage import summarize_full_groups
 from quiesce_core.repository.archive.promotions import PromotionMarker, PromotionMarkers
 from quiesce_core.repository.maintenance.archive_upkeep import copy_archive, prune_archive
@@ -56,11 +60,13 @@ def find(
 
 
 def summarize_like_version_0_6(archive: Archive, group: int) -> None:
+    """Write the summary that 0.6.0 makes of change files of 0.7.0, which have a placeholder for each restore point."""
     name = archive_format.format_summary_name(archive.timeline_id, group)
     header, data = archive.read_object(name, group, SummaryHeader)
     spans = msgspec.to_builtins(header.spans)
     for span in spans:
-        del span["restore_points"]
+        placeholders = [msgspec.to_builtins(RESTORE_POINT_PLACEHOLDER) for _ in span.pop("restore_points")]
+        span["checkpoints"] = [*span["checkpoints"], *placeholders]
     fields = {key: getattr(header, key) for key in ("timeline_id", "number", "previous", "last", "group_bytes")}
     content = archive_format.decode_frame(header, data, list)
     _, data = archive_format.encode_object(SummaryHeader, content, spans=spans, changes_by_minute={}, **fields)

@@ -108,7 +108,7 @@ def test_second_of_two_concurrent_changes_cannot_remove_the_last_administrator(t
     first, second = replica(*deletions)
     assert (first.HasField("done"), second.failure.reason) == (True, "LAST_ADMINISTRATOR")
 
-    # Below level 5, the command lacks the field, and must have the same effect as in version 0.6.0.
+    # Below level 5, the command lacks the field, so the state machine must not apply the rule.
     deletions[1].change_account.keeps_administrator = False
     replica.apply_ok(deletions[1])
 

@@ -17,7 +17,6 @@ from quiesce.errors import (
     AwaitingReplacement,
     InvalidConfiguration,
     InvalidRequest,
-    LevelTooLow,
     MembershipChangeRefused,
     NodeRepairing,
     NoLeader,
@@ -51,7 +50,7 @@ from quiesce_cli.terminal.options import (
 )
 from quiesce_cli.terminal.output import Column, Output, pass_output
 from quiesce_coordinator.health.state import get_cluster_levels
-from quiesce_core.base.leases import LEARNER_BACKUP_LEVEL, find_drain_lease
+from quiesce_core.base.leases import find_drain_lease
 from quiesce_node.levels import describe_level, explain_blocked_level
 
 _node_id_argument = click.argument("node_id", shell_complete=complete_nodes, type=click.IntRange(min=1))
@@ -600,15 +599,7 @@ def set_backup_replica(output: Output, node_id: int, off: bool, cluster: str) ->
     A backup replica serves no clients. Backups read it instead of draining a voter, and the voters confirm each
     snapshot. If the backup replica is down, lags or has diverged, backups read a voter.
     """
-    admin = connect_cluster(cluster).admin
-    try:
-        admin.set_backup_replica(node_id, not off)
-    except InvalidRequest:
-        # A leader of version 0.6.0 does not know the method, so it cannot name the level that is missing.
-        level = admin.members().proto.level.level
-        if level < LEARNER_BACKUP_LEVEL:
-            raise LevelTooLow(level=level, needed=LEARNER_BACKUP_LEVEL) from None
-        raise
+    connect_cluster(cluster).admin.set_backup_replica(node_id, not off)
     if off:
         text = f"Node {node_id} is not a backup replica, and serves reads."
     else:
