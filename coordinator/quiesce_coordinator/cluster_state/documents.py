@@ -146,21 +146,23 @@ class DocumentStore[Value]:
         try:
             written = await self._write([operation])
         except (OutcomeUnknown, StaleVersion) as error:
+            # This can differ from `value`, because a protobuf message includes the unknown fields that were kept.
+            sent_value = self._class.decode(decode_document(operation.update.body))
             earlier_unconfirmed_value = entry.unconfirmed_value
             is_response_lost = isinstance(error, OutcomeUnknown)
             if is_response_lost:
-                entry.unconfirmed_value = value
+                entry.unconfirmed_value = sent_value
 
             with wrap_errors_after_change(_LOST_WRITE, has_changed=is_response_lost):
                 record = (await self._client.database(SYSTEM).get([entry.rid])).get(entry.rid)
             if record is None:
                 raise
             stored_value = self._class.decode(record.document())
-            if stored_value not in (value, earlier_unconfirmed_value):
+            if stored_value not in (sent_value, earlier_unconfirmed_value):
                 raise
 
             entry.set_stored(record.version, stored_value, record.body)
-            if stored_value != value:
+            if stored_value != sent_value:
                 # Our earlier write was applied after all, so retry on top of it.
                 await self.compare_and_set(entry, value)
         else:

@@ -192,10 +192,12 @@ async def test_unknown_fields_survive_writes_of_rebuilt_values(name: str, write:
         assert await check_is_stored_with_later_fields(client, documents) == SAMPLES[name](number)
 
 
-async def test_unknown_fields_survive_a_lost_response(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("name", SAMPLES)
+async def test_unknown_fields_survive_a_lost_response(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     client = InProcessCluster().async_client
-    await store_as_later_version(client, POLICIES, build_policy(1))
-    store = DocumentStore(client, POLICIES)
+    documents = CLASSES[name]
+    await store_as_later_version(client, documents, SAMPLES[name](1))
+    store = DocumentStore(client, documents)
     [entry] = await store.load_all()
     database_class = type(client.database(SYSTEM))
     write = database_class.write
@@ -206,9 +208,9 @@ async def test_unknown_fields_survive_a_lost_response(monkeypatch: pytest.Monkey
 
     with monkeypatch.context() as patch:
         patch.setattr(database_class, "write", lose_response)
-        await store.compare_and_set(entry, build_policy(2))
-    await store.compare_and_set(entry, build_policy(3))
-    assert await check_is_stored_with_later_fields(client, POLICIES) == build_policy(3)
+        await store.compare_and_set(entry, SAMPLES[name](2))
+    await store.compare_and_set(entry, SAMPLES[name](3))
+    assert await check_is_stored_with_later_fields(client, documents) == SAMPLES[name](3)
 
 
 async def test_new_leader_keeps_unknown_fields_of_the_lease() -> None:

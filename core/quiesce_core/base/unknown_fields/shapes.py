@@ -35,7 +35,7 @@ def serialized(message_type: type[Message]) -> msgspec.Meta:
     return msgspec.Meta(extra={_MESSAGE_TYPE: message_type})
 
 
-class Shape:
+class JsonShape:
     """A value without parts that could be unknown. Values of the wrong type pass, so that the decoder reports them."""
 
     def strip(self, stored: Any) -> Any:
@@ -55,11 +55,11 @@ class Shape:
         return False
 
 
-_PLAIN = Shape()
+_PLAIN = JsonShape()
 
 
 @dataclass(frozen=True)
-class _Enum(Shape):
+class _Enum(JsonShape):
     values: tuple[object, ...]
 
     def strip(self, stored: Any) -> Any:
@@ -69,7 +69,7 @@ class _Enum(Shape):
 
 
 @dataclass(frozen=True)
-class _SerializedMessage(Shape):
+class _SerializedMessage(JsonShape):
     message_type: type[Message]
 
     def merge(self, stored: Any, read: Any, updated: Any) -> Any:  # noqa: ARG002 - it equals `stored`
@@ -77,12 +77,12 @@ class _SerializedMessage(Shape):
 
 
 @dataclass(frozen=True)
-class _Object(Shape):
+class _Object(JsonShape):
     """An object with named fields, or a map, in which every name has the shape `map_values`."""
 
-    fields: Mapping[str, Shape]
+    fields: Mapping[str, JsonShape]
     required: frozenset[str] = frozenset()
-    map_values: Shape | None = None
+    map_values: JsonShape | None = None
 
     def strip(self, stored: Any) -> Any:
         if not isinstance(stored, dict):
@@ -113,10 +113,10 @@ class _Object(Shape):
 
 
 @dataclass(frozen=True)
-class _Tuple(Shape):
+class _Tuple(JsonShape):
     """An array whose positions have meanings. A later version may append positions."""
 
-    items: Sequence[Shape]
+    items: Sequence[JsonShape]
 
     def strip(self, stored: Any) -> Any:
         if not isinstance(stored, list):
@@ -132,10 +132,10 @@ class _Tuple(Shape):
 
 
 @dataclass(frozen=True)
-class _List(Shape):
+class _List(JsonShape):
     """An array of entries. Without `key_paths`, an entry is identified by all of its known content."""
 
-    entry: Shape
+    entry: JsonShape
     key_paths: Sequence[str] = ()
 
     def strip(self, stored: Any) -> Any:
@@ -178,7 +178,7 @@ def _follow_path(value: Any, path: str) -> Any:
     return value
 
 
-def build_shape(type_: inspect.Type, annotations: Mapping[str, Any] | None = None) -> Shape:
+def build_shape(type_: inspect.Type, annotations: Mapping[str, Any] | None = None) -> JsonShape:
     """Return the shape of a type. Raises TypeError if unknown fields could get lost in a value of that type."""
     annotations = annotations or {}
     shape = _PLAIN
@@ -209,24 +209,24 @@ def build_shape(type_: inspect.Type, annotations: Mapping[str, Any] | None = Non
     return shape
 
 
-def _build_bytes_shape(annotations: Mapping[str, Any]) -> Shape:
+def _build_bytes_shape(annotations: Mapping[str, Any]) -> JsonShape:
     if _MESSAGE_TYPE not in annotations:
         raise TypeError("annotate a field of bytes with `serialized`")
     return _SerializedMessage(annotations[_MESSAGE_TYPE])
 
 
-def _build_optional_shape(union: inspect.UnionType, annotations: Mapping[str, Any]) -> Shape:
+def _build_optional_shape(union: inspect.UnionType, annotations: Mapping[str, Any]) -> JsonShape:
     members = [member for member in union.types if not isinstance(member, inspect.NoneType)]
     if len(members) > 1:
         raise TypeError("use a field for each member of a union, so that a later version can add another")
     return build_shape(members[0], annotations)
 
 
-def _build_map_shape(values: Shape) -> Shape:
+def _build_map_shape(values: JsonShape) -> JsonShape:
     return _PLAIN if values is _PLAIN else _Object({}, map_values=values)
 
 
-def _build_list_shape(collection: inspect.CollectionType, key_paths: Sequence[str]) -> Shape:
+def _build_list_shape(collection: inspect.CollectionType, key_paths: Sequence[str]) -> JsonShape:
     entry = build_shape(collection.item_type)
     if entry is _PLAIN:
         return _PLAIN
@@ -235,16 +235,16 @@ def _build_list_shape(collection: inspect.CollectionType, key_paths: Sequence[st
     return _List(entry, key_paths)
 
 
-def _build_message_shape(message: Descriptor) -> Shape:
+def _build_message_shape(message: Descriptor) -> JsonShape:
     """Return the shape of protobuf's JSON form of a message, with the field names of the .proto file."""
     if message.GetOptions().map_entry:
         return _build_map_shape(_build_field_shape(message.fields_by_name["value"]))
     return _Object({field.name: _build_field_shape(field) for field in message.fields})
 
 
-def _build_field_shape(field: FieldDescriptor) -> Shape:
+def _build_field_shape(field: FieldDescriptor) -> JsonShape:
     if field.enum_type is not None:
-        shape: Shape = _Enum(tuple(field.enum_type.values_by_name))
+        shape: JsonShape = _Enum(tuple(field.enum_type.values_by_name))
     elif field.message_type is not None:
         shape = _build_message_shape(field.message_type)
         if field.message_type.GetOptions().map_entry:
