@@ -26,7 +26,9 @@ def list_make_targets_of_ci(directory: Path) -> set[str]:
     """Run a copy of `.ci/run` with a `make` that only records its arguments, and return them."""
     shutil.copytree(ROOT / ".ci", directory / ".ci")
     log = directory / "make.log"
-    for name, script in {"make": f'echo "$@" >> "{log}"', "apt-get": ""}.items():
+    (directory / ".venv" / "bin").mkdir(parents=True)
+    stubs = {"make": f'echo "$@" >> "{log}"', "apt-get": "", ".venv/bin/python": ""}
+    for name, script in stubs.items():
         (directory / name).write_text(f"#!/bin/sh\n{script}\n")
         (directory / name).chmod(0o755)
     environment = {"PATH": f"{directory}{os.pathsep}{os.environ['PATH']}"}
