@@ -159,6 +159,7 @@ def volumes(service: dict[str, Any]) -> dict[str, str]:
     return {place: name for name, place in (text.split(":")[:2] for text in service["volumes"])}
 
 
+@pytest.mark.extended
 def test_compose_file_follows_schema(project_root: Path) -> None:
     command = [sys.executable, "-m", "check_jsonschema", "--builtin-schema", "vendor.compose-spec"]
     done = subprocess.run(

@@ -15,5 +15,6 @@ def test_restore_equals_the_model_or_is_refused() -> None:
     assert answers["promised without a name"] > 0
 
 
+@pytest.mark.extended
 def test_one_history_equals_the_model() -> None:
     assert run_history(100)["restored"]

@@ -23,6 +23,7 @@ def test_undo_that_overlaps_an_undo_of_several_statements(seed: int) -> None:
     run_history(InProcess(), seed, command_count=6)
 
 
+@pytest.mark.extended
 def test_one_history_equals_the_model() -> None:
     run_history(InProcess(), seed=12, command_count=6)
 
@@ -36,5 +37,6 @@ def test_undone_migrations_equal_the_model() -> None:
     assert all(counts[case] for case in cases), counts
 
 
+@pytest.mark.extended
 def test_one_migration_equals_the_model() -> None:
     run_migration(InProcess(), seed=1)

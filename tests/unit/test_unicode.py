@@ -100,6 +100,7 @@ def table_uses(tree: ast.Module) -> Iterator[ast.AST]:
                 yield node
 
 
+@pytest.mark.extended
 def test_apply_restore_and_check_use_no_table_of_the_interpreter():
     modules = replicated_modules()
     assert {
@@ -118,6 +119,7 @@ def test_static_check_finds_table_use(code):
     assert list(table_uses(ast.parse(code)))
 
 
+@pytest.mark.extended
 def test_client_compares_names_and_values_with_the_tables_of_the_nodes():
     uses = [
         f"{path}:{node.lineno}"

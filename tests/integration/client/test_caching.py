@@ -101,6 +101,7 @@ def test_slow_load_delays_no_other_key_or_instance() -> None:
         slow_call.result()
 
 
+@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
 def test_forked_child_does_not_wait_for_its_parent(build_getter) -> None:
     source = SlowSource()

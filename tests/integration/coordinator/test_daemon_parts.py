@@ -81,6 +81,7 @@ async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
         await running
 
 
+@pytest.mark.extended
 async def test_backups_of_a_policy_are_copied_and_pruned(site: CopyingCoordinator) -> None:
     await site.client.backups.create(policy="nightly")
     await async_until(lambda: site.count_events("copied"), 60)
@@ -124,6 +125,7 @@ def change_repository(location: str, generator: random.Random) -> str:
     return f"{path} was removed"
 
 
+@pytest.mark.extended
 @pytest.mark.promise("P30", fault="random changes of a repository or its copy")
 @pytest.mark.parametrize("seed", choose_seeds(16))
 async def test_random_loss_in_a_repository_is_reported_or_repaired(site: CopyingCoordinator, seed: int) -> None:

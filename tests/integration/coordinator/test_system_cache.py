@@ -164,6 +164,7 @@ async def take_over_job(cluster: InProcessCluster, _repository: str) -> None:
     await store.compare_and_set(entry, Job(id=entry.value.id, attempts=2))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("change", "reason"),
     [

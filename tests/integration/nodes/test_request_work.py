@@ -87,6 +87,7 @@ def count_calls(send: Callable[[], object], calls: list[str]) -> Counter[str]:
     return +Counter(counts)
 
 
+@pytest.mark.extended
 async def test_python_calls_of_read_and_write_are_bounded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, calls: list[str]
 ) -> None:
@@ -114,6 +115,7 @@ async def test_python_calls_of_read_and_write_are_bounded(
                     assert MAX_CALLS[name] / 2 < counts.total() <= MAX_CALLS[name], f"{name}: {counts}"
 
 
+@pytest.mark.extended
 async def test_python_calls_of_the_client_are_bounded(cluster: ScriptedServers, calls: list[str]) -> None:
     def check_client() -> None:
         with Client(cluster.addresses, timeout=60) as client:

@@ -199,6 +199,7 @@ def test_checker_agrees_with_brute_force_for_versioned_registers(history):
     assert bool(check(history, VERSIONED)) == brute_force(history, VERSIONED)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", sample(range(6), one_in=6))
 def test_long_histories_of_a_correct_register_pass_in_few_steps(seed):
     history = simulate_register(seed, operations=10_000, clients=12, unknown=0.002)

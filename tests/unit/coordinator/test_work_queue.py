@@ -128,6 +128,7 @@ async def fail_while_postponing() -> None:
 
 
 # The step is no multiple of three, so the sample has each fault, with another kind of work each time.
+@pytest.mark.extended
 @pytest.mark.parametrize(("kind", "fault"), sample(product(WorkKind, ["error", "bug", "postponed"]), one_in=17))
 async def test_all_work_that_keeps_failing_becomes_a_condition_and_a_metric(
     kind: WorkKind, fault: str, monkeypatch: pytest.MonkeyPatch

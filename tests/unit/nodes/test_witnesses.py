@@ -91,6 +91,7 @@ def take_random_step(cluster: ModelCluster, random: Random) -> None:
         del cluster.nodes[target]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("voter_count", "learner_count"), [(3, 0), (3, 1), (5, 0)])
 def test_descendants_of_one_fault_never_outvote_a_correct_replica(voter_count: int, learner_count: int) -> None:
     for seed in range(1_000 if EXHAUSTIVE else 30):

@@ -291,6 +291,7 @@ def test_a_password_comes_from_the_terminal_although_standard_input_is_a_file() 
         assert "hunter2" not in terminal.expect("HUNTER2")
 
 
+@pytest.mark.extended
 def test_undo_says_what_it_waits_for_before_the_coordinator_responds() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent_server:
         words = ["undo", "0123456789abcdef", "--coordinator", f"127.0.0.1:{silent_server.getsockname()[1]}"]

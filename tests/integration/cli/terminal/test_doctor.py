@@ -167,6 +167,7 @@ def run_host_checks(*daemons: HostedDaemon) -> list[Diagnosis]:
     return filter_problems(run_checks(HOST_CHECKS, daemons))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("check", WRONG_HOSTS)
 def test_host_check_finds_its_problem(check: str, daemon: HostedDaemon, monkeypatch: pytest.MonkeyPatch) -> None:
     assert run_host_checks(daemon) == []

@@ -348,6 +348,7 @@ async def test_children_are_restarted_and_stopped(tmp_path: Path) -> None:
     assert has_exited(again)
 
 
+@pytest.mark.extended
 def test_children_die_with_their_parent_however_it_ends(tmp_path: Path) -> None:
     program = (
         "import asyncio, pathlib, sys\n"

@@ -51,6 +51,7 @@ def test_unusable_public_url_is_refused(text: str) -> None:
         PublicUrl.parse(text, reserved_segments=ENDPOINTS)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("host", ["127.0.0.1:2480", "db.example", "db.example:8443", "upstream_name", "web:2480"])
 @pytest.mark.parametrize("prefix", ["", "/", "/tools/quiesce"])
 async def test_requests_are_served_with_any_host_and_path_that_a_proxy_sends(
@@ -63,6 +64,7 @@ async def test_requests_are_served_with_any_host_and_path_that_a_proxy_sends(
     assert b"status/app.js" in (await send_request(server, "GET", prefix or "/", headers)).body
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "headers",
     [

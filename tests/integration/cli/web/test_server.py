@@ -28,6 +28,8 @@ from quiesce_core.server.shares import SOLE_USER
 from tests.support.client.scripted_servers import ScriptedServers
 from tests.support.tools.asgi import LOGGED_IN, send_request
 
+pytestmark = pytest.mark.extended
+
 FOREIGN = [
     {"Origin": "http://evil.example"},
     {"Origin": "null"},

@@ -65,6 +65,8 @@ from tests.support.client.scripted_servers import (
 )
 from tests.support.sampling import examples
 
+pytestmark = pytest.mark.extended
+
 WRITE = [create({"a": 1}, class_name="P")]
 
 
@@ -153,7 +155,6 @@ async def test_write_with_lost_response_is_retried_and_applied_once(
     assert [sequence for _, sequence in cluster.applied] == [1, 2]
 
 
-@pytest.mark.extended
 async def test_hung_node_does_not_use_up_call_timeout(cluster: ScriptedServers, client: AsyncClient) -> None:
     await discover_routes(cluster, client)
     for node in cluster.nodes[:2]:
@@ -197,7 +198,6 @@ async def test_overloaded_call_is_retried(cluster: ScriptedServers, client: Asyn
     assert calls(cluster, "Write") == [4, 0, 0]
 
 
-@pytest.mark.extended
 async def test_cluster_without_leader_raises_no_leader(cluster: ScriptedServers) -> None:
     cluster.leader_id = 0
     for node in cluster.nodes:
@@ -527,7 +527,6 @@ async def test_write_with_longer_timeout_outlasts_slow_session_opening(cluster: 
     assert len(cluster.applied) == 1
 
 
-@pytest.mark.extended
 async def test_reported_write_outcomes_are_correct_under_random_faults(monkeypatch: pytest.MonkeyPatch) -> None:
     # A leader that hangs is asked again soon enough for a write that may take less than a second.
     monkeypatch.setattr(discovery, "POLL_S", 0.01)

@@ -210,6 +210,7 @@ def test_context_without_tls_permits_plain_text_only_for_its_addresses() -> None
         AsyncClient("other:1")
 
 
+@pytest.mark.extended
 def test_daemons_and_commands_pass_their_credentials() -> None:
     """A client's default credentials ignore both the daemon certificate and the `--context` option."""
     names = {client_class.__name__ for client_class in CLIENT_CLASSES}

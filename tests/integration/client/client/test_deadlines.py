@@ -97,6 +97,7 @@ async def open_client(kind: str, addresses: list[str]) -> AsyncIterator[Send]:
         yield nodes.call_leader if kind == "leader" else nodes.call_any_node
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", ["coordinator", "leader", "any node"])
 @pytest.mark.parametrize("answers_probes", [True, False], ids=["only calls hang", "probes hang too"])
 async def test_every_unary_call_ends_at_its_deadline(

@@ -89,6 +89,7 @@ async def client(bank: Bank) -> AsyncIterator[AsyncClient]:
     await server.stop(0)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "statement",
     [

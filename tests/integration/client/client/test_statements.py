@@ -107,6 +107,7 @@ async def test_a_query_can_be_cancelled_more_than_once(cluster: ScriptedServers,
     await wait_until_views_closed(cluster)
 
 
+@pytest.mark.extended
 async def test_queries_beyond_view_limit_wait(cluster: ScriptedServers) -> None:
     for node in cluster.nodes:
         node.max_views = 5

@@ -26,6 +26,8 @@ from tests.support.cleanup import call_after_test
 from tests.support.cluster.database import NAME, SqlDatabase
 from tests.support.sampling import sample
 
+pytestmark = pytest.mark.extended
+
 ADA, BOB, CY = (RID(6, position) for position in range(3))
 EDGE = RID(7, 0)
 NEIGHBORS = "select name, note, out().name.asSet() as targets, in().size() as sources from Person order by name"

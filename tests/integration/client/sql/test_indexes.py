@@ -93,6 +93,7 @@ def database(tmp_path: Path) -> SqlDatabase:
     return SqlDatabase(InProcessCluster(tmp_path))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", SEEDS)
 def test_generated_statements_give_equal_rows_with_and_without_indexes(
     database: SqlDatabase, monkeypatch: pytest.MonkeyPatch, seed: int

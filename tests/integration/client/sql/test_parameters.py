@@ -58,6 +58,7 @@ FRAGMENTS = (
 )  # fmt: skip
 
 
+@pytest.mark.extended
 @settings(max_examples=examples(200))
 @given(name=st.lists(st.sampled_from(FRAGMENTS), max_size=6).map("".join) | strategies.text.filter("other".__ne__))
 def test_parameter_text_is_never_parsed_as_sql(name: str) -> None:
@@ -75,6 +76,7 @@ def test_parameter_text_is_never_parsed_as_sql(name: str) -> None:
         assert len(memory.read_all()) == 2
 
 
+@pytest.mark.extended
 @settings(max_examples=examples(200))
 @given(
     value=strategies.scalars | strategies.links | strategies.collections(strategies.documents) | strategies.documents

@@ -130,6 +130,7 @@ def generate_statement(random: Random, number: int) -> str:
     )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", sample(range(8), one_in=4))
 def test_statements_have_the_same_effect_inside_a_transaction(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(changes, "BATCH_RECORDS", 4)

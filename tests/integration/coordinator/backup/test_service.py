@@ -42,6 +42,8 @@ from tests.support.cluster.backups import BackupCluster
 from tests.support.cluster.network import MemoryServer
 from tests.support.coordinator.parts import LeadingJobs, make_pruner, make_snapshots_service, new_repository
 
+pytestmark = pytest.mark.extended
+
 VIRTUAL_TIME = True
 
 

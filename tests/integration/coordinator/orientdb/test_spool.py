@@ -97,6 +97,7 @@ def test_leftovers_are_removed_unless_spool_is_locked(tmp_path: Path) -> None:
             pass
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("on_error", "error", "text"),
     [

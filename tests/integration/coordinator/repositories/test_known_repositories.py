@@ -74,6 +74,7 @@ async def test_a_replaced_repository_is_refused_until_it_is_accepted(
     await running.get(location).check_writable()
 
 
+@pytest.mark.extended
 @pytest.mark.xdist_group("s3")
 async def test_the_remedy_for_a_missing_copy_has_the_locks_of_its_source(
     cluster: InProcessCluster, s3: S3Server

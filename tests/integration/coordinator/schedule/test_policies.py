@@ -30,6 +30,8 @@ from tests.support.coordinator.parts import AnyRepositories, make_draft, new_rep
 from tests.support.coordinator.policies import HOUR, MINUTE, START, Coordinator, list_job_ids, serving, wait_for_jobs
 from tests.support.coordinator.specs import make_spec
 
+pytestmark = pytest.mark.extended
+
 VIRTUAL_TIME = True
 
 

@@ -19,6 +19,8 @@ from tests.support.coordinator.parts import new_repository
 from tests.support.coordinator.policies import HOUR, START, Coordinator, serving, wait_for_jobs
 from tests.support.coordinator.specs import make_spec
 
+pytestmark = pytest.mark.extended
+
 VIRTUAL_TIME = True
 Running = tuple[Coordinator, AsyncCoordinator]
 DAY = timedelta(days=1)

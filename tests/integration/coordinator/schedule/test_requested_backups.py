@@ -57,6 +57,7 @@ def list_snapshots_in_order(coordinator: Coordinator) -> list[str]:
     return [manifest.label or manifest.requested_by for manifest in manifests]
 
 
+@pytest.mark.extended
 async def test_request_waits_for_its_turn_and_says_what_it_waits_for(running: Running, cluster: BackupCluster) -> None:
     coordinator, client = running
     first_id = await start_blocked_backup(cluster, client, label="first")
@@ -77,6 +78,7 @@ async def test_request_waits_for_its_turn_and_says_what_it_waits_for(running: Ru
     assert (await (await client.backups.create(fail_if_busy=True)).wait()).state == "succeeded"
 
 
+@pytest.mark.extended
 async def test_schedule_and_users_take_turns_although_the_queue_is_full(
     running: Running, cluster: BackupCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -105,6 +107,7 @@ async def test_schedule_and_users_take_turns_although_the_queue_is_full(
     assert list_snapshots_in_order(coordinator) == ["ada", "(schedule)", "grace", "(schedule)", "ada", "grace", "ada"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("overlap", [OVERLAP_SKIP, OVERLAP_CANCEL], ids=Overlap.Name)
 async def test_run_that_waited_for_a_caller_costs_no_later_run(
     running: Running, cluster: BackupCluster, overlap: Overlap.ValueType
@@ -122,6 +125,7 @@ async def test_run_that_waited_for_a_caller_costs_no_later_run(
     assert list_snapshots_in_order(coordinator) == ["slow", "(schedule)", "(schedule)"]
 
 
+@pytest.mark.extended
 async def test_queue_survives_takeovers_and_each_request_gets_one_snapshot(
     cluster: BackupCluster, tmp_path: Path
 ) -> None:
@@ -146,6 +150,7 @@ async def test_queue_survives_takeovers_and_each_request_gets_one_snapshot(
     assert attempts == {"first": 4, "second": 1, "third": 1}, "waiting must not use up the limit on takeovers"
 
 
+@pytest.mark.extended
 async def test_policy_applies_to_a_request_but_does_not_make_it_scheduled(
     running: Running, cluster: BackupCluster
 ) -> None:
@@ -172,6 +177,7 @@ async def test_policy_applies_to_a_request_but_does_not_make_it_scheduled(
     assert "kept until you delete it, and not copied" in job.proto.backup.retention
 
 
+@pytest.mark.extended
 async def test_snapshot_reaches_its_policy_although_the_coordinator_dies_first(
     cluster: BackupCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -197,6 +203,7 @@ async def test_snapshot_reaches_its_policy_although_the_coordinator_dies_first(
         assert not (await client.policies.get("p")).last_success
 
 
+@pytest.mark.extended
 async def test_result_says_that_the_policy_was_deleted_during_the_wait(
     running: Running, cluster: BackupCluster
 ) -> None:
@@ -234,6 +241,7 @@ async def test_request_for_a_hanging_repository_does_not_delay_the_schedule(runn
         await hanging.wait()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("label", ["x" * 101, "two\nlines", " padded", "\x1b[2J"])
 async def test_label_must_be_short_printable_text(running: Running, label: str) -> None:
     _, client = running

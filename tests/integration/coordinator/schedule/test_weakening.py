@@ -35,6 +35,8 @@ from tests.support.coordinator.policies import HOUR, MINUTE, START, Coordinator,
 from tests.support.coordinator.specs import make_spec
 from tests.support.sampling import choose_seeds
 
+pytestmark = pytest.mark.extended
+
 VIRTUAL_TIME = True
 _NAME = "nightly"
 _DATABASES = ("orders", "people")

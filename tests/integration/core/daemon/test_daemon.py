@@ -22,6 +22,8 @@ from quiesce_core.server.measurements import RequestCounts
 from tests.support.e2e.metrics import scrape
 from tests.support.virtual_time import in_virtual_time
 
+pytestmark = pytest.mark.extended
+
 MIB = 1 << 20
 
 _ENDS_AND_GETS_SIGNALS = """

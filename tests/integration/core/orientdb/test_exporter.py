@@ -62,6 +62,7 @@ def list_file_names(folder: Path) -> list[str]:
     return sorted(one.name for one in folder.iterdir())
 
 
+@pytest.mark.extended
 async def test_every_file_survives_the_round_trip(cluster: InProcessCluster, tmp_path: Path) -> None:
     # The large file goes through three real nodes in tests/e2e.
     for path in SMALL_EXPORTS:
@@ -299,6 +300,7 @@ async def test_recreated_index_does_not_reuse_imported_json(cluster: InProcessCl
 # --- strings and records
 
 
+@pytest.mark.extended
 @settings(deadline=None)
 @given(text=st.text(st.characters(exclude_categories=["Cs"])))
 def test_strings_are_written_as_orientdb_reads_them(text: str) -> None:
@@ -462,6 +464,7 @@ def test_invalid_option_is_named_in_error(text: str) -> None:
     assert caught.value.fields["option"] in text
 
 
+@pytest.mark.extended
 @given(st.text())
 def test_any_text_parses_or_raises_invalid_option(text: str) -> None:
     with contextlib.suppress(InvalidOption):

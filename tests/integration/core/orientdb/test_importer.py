@@ -283,6 +283,7 @@ async def test_lost_publish_response_is_not_a_failure(cluster: InProcessCluster,
     assert cluster.databases["x"].definition.state == ONLINE
 
 
+@pytest.mark.extended
 @in_virtual_time
 async def test_batches_are_bounded(cluster: InProcessCluster, tmp_path: Path) -> None:
     path = write_export(
@@ -444,6 +445,7 @@ async def test_world_export_is_imported(cluster: InProcessCluster) -> None:
     assert not await compare_with_database(path, cluster.async_client, "world")
 
 
+@pytest.mark.extended
 async def test_imported_graph_has_no_wrong_edge(cluster: InProcessCluster, graph_export: Path) -> None:
     """OrientDB's own importer misconnects most edges of this graph. Compare both endpoints with the file."""
     path = graph_export

@@ -237,6 +237,7 @@ async def test_new_properties_and_indexes_are_added(cluster: InProcessCluster, t
     assert [one.name for one in definition.indexes] == ["A.code", "A.n"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("how", ["write", "publish", "count", "cancel"])
 async def test_failed_merge_leaves_database_unchanged(cluster: InProcessCluster, tmp_path: Path, how: str) -> None:
     class Stop(ImportProgress):

@@ -37,7 +37,7 @@ from tests.support.nodes.entries import Replica, alter, body, command, create, d
 from tests.support.nodes.restored import back_up
 from tests.support.sampling import EXHAUSTIVE
 
-pytestmark = pytest.mark.timeout(1_800 if EXHAUSTIVE else 300)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(1_800 if EXHAUSTIVE else 300)]
 # The record cluster of class Person.
 PEOPLE = 6
 

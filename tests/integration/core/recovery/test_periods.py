@@ -32,6 +32,7 @@ def list_ids(site: ArchivedSite, **filters: object) -> list[int]:
     return [statement.id for statement in site.history(None, **filters).statements]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", MARKERS)
 def test_history_and_undo_select_the_same_statements_within_one_millisecond(site: ArchivedSite, kind: str) -> None:
     def set_age_without_advancing_the_clock(age: int) -> int:

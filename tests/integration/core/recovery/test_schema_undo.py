@@ -36,6 +36,8 @@ from tests.support.core.archived_site import ArchivedSite, read_ages, site
 from tests.support.core.site import ADA, BOB, CY, NAME
 from tests.support.nodes import entries
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["site"]
 
 

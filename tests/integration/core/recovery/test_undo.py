@@ -32,6 +32,8 @@ from tests.support.core.archived_site import ArchivedSite, read_ages, read_docum
 from tests.support.core.site import ADA, ADA_KNOWS_BOB, BOB, CY, NAME, RecordingAttempt, count_links, limit_writes
 from tests.support.nodes import entries
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["site"]
 
 

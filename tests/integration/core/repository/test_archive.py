@@ -152,6 +152,7 @@ def test_a_writer_continues_after_a_damaged_last_file(repository: Repository) ->
     assert len(compute_coverage(archive).unbroken_spans) == 2
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("summaries", ["none", "whole", "headers only", "damaged"])
 def test_search_results_do_not_depend_on_summaries(
     repository: Repository, monkeypatch: pytest.MonkeyPatch, summaries: str

@@ -101,6 +101,7 @@ def reseal(text: bytes) -> bytes:
 
 
 # A directory is not listed as an object.
+@pytest.mark.extended
 @pytest.mark.parametrize("make", [*(make for make in FILES if make is not Path.mkdir), *MANIFESTS])
 def test_bad_manifest_is_listed_as_damaged_and_others_stay_readable(
     repository: Repository, tmp_path: Path, make: Callable[[Path], object]

@@ -27,7 +27,7 @@ from tests.support.repository.contents import list_object_names, overwrite_objec
 from tests.support.repository.fixtures import LOCAL_STORAGE_KINDS
 from tests.support.repository.verification import verify_snapshot
 
-pytestmark = pytest.mark.usefixtures("no_power_is_lost")
+pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("no_power_is_lost")]
 
 
 @pytest.fixture(params=LOCAL_STORAGE_KINDS)

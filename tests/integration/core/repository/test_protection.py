@@ -138,6 +138,7 @@ def test_reports_show_the_protection(command: str, capsys: Capture) -> None:
     assert '"encrypted": true, "lock_days": 0' in result
 
 
+@pytest.mark.extended
 @pytest.mark.xdist_group("s3")
 def test_a_copy_inherits_the_locks_or_is_refused(s3: S3Server, tmp_path: Path, capsys: Capture) -> None:
     source, locked = (s3.address(os.urandom(8).hex(), bucket=LOCKED_BUCKET) for _ in range(2))

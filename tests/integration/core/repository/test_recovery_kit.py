@@ -104,6 +104,7 @@ def build_site() -> None:
     )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("repository", ["main", "copy", "moved"])
 def test_kit_reads_a_repository_without_format_file_and_keys(repository: str) -> None:
     if repository == "moved":
@@ -161,6 +162,7 @@ def test_repair_with_the_kit_lets_backups_continue(loss: str, capsys: Capture) -
     assert open_repository("main", key=read_key_file(KIT)).compression == "lz4"
 
 
+@pytest.mark.extended
 @pytest.mark.xdist_group("s3")
 def test_kit_repairs_a_locked_bucket(s3: S3Server) -> None:
     address = s3.address("kit", bucket=LOCKED_BUCKET)
@@ -177,6 +179,7 @@ def test_kit_repairs_a_locked_bucket(s3: S3Server) -> None:
     run_ok(f"repository check {address} --snapshot s2 --locks")
 
 
+@pytest.mark.extended
 @pytest.mark.xdist_group("s3")
 def test_init_requires_the_locks_of_its_repositories(
     s3: S3Server, monkeypatch: pytest.MonkeyPatch, capsys: Capture

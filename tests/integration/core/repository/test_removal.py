@@ -372,6 +372,7 @@ def test_concurrent_removal_of_last_two_policy_snapshots(make_address: Addresses
     race(make_address, prepare, remover("s1"), remover("s2"))
 
 
+@pytest.mark.extended
 @RACES
 def test_race_of_pin_with_removal(make_address: Addresses) -> None:
     def pin(world: SteppedRepository) -> Actor:

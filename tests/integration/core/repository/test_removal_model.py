@@ -16,6 +16,7 @@ from tests.support.sampling import EXHAUSTIVE
 SEEDS = range(1_000 if EXHAUSTIVE else 4)
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(400)
 @pytest.mark.usefixtures("no_power_is_lost")
 @pytest.mark.parametrize(

@@ -83,6 +83,7 @@ def test_damaged_and_missing_objects_are_copied_from_another_repository(reposito
     assert repair_repository(repository, other, 1, 1).repaired == []
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("missing", [False, True])
 def test_after_the_next_backup_older_snapshots_are_repaired_with_its_pages(
     repository: Repository, store: MemoryStore, missing: bool
@@ -147,6 +148,7 @@ def test_no_snapshot_is_published_with_a_pack_that_is_known_to_be_damaged(
     assert report_damage(repository, 1, 1).damages == []
 
 
+@pytest.mark.extended
 @pytest.mark.xdist_group("s3")
 def test_repaired_object_is_locked_and_may_come_from_older_version(s3: S3Server) -> None:
     address = s3.address(os.urandom(8).hex(), bucket=LOCKED_BUCKET)

@@ -44,6 +44,8 @@ from tests.support.nodes.entries import Replica, alter, body, command, create, n
 from tests.support.nodes.restored import new_replica
 from tests.support.repository.archived import ArchivedReplica
 
+pytestmark = pytest.mark.extended
+
 CLUSTERS = range(6, 10)
 POSITIONS = (*range(8), *range(1022, 1028))
 ALL_IDS = [(cluster, position) for cluster in CLUSTERS for position in POSITIONS]

@@ -220,6 +220,7 @@ def verified(root: Path) -> None:
     verify_snapshot(open_repository(root), "s1")
 
 
+@pytest.mark.extended
 def test_any_changed_byte_is_detected_and_object_named(tmp_path: Path) -> None:
     take_snapshot_with_delta(build_sample_store(pages=1, per_page=3), tmp_path, "s1")
     assert check_byte_flips(tmp_path, verified) > 400
@@ -282,6 +283,7 @@ def drill_files(repository: Repository) -> list[Path]:
     return sorted(Path(repository.location).glob("verified/*/*"))
 
 
+@pytest.mark.extended
 @given(st.integers(0, 1 << 47), st.text(), st.booleans(), st.integers(0, 255), st.integers(0, 7))
 def test_drill_record_round_trips_and_detects_bit_flips(
     number: int, text: str, verified: bool, at: int, bit: int

@@ -146,6 +146,7 @@ def test_any_truncation_or_changed_byte_is_reported(point: RecoveryPoint, tmp_pa
             open_snapshot_file(path, passphrase)
 
 
+@pytest.mark.extended
 @BOTH_KINDS
 def test_random_access_to_a_damaged_file_is_right_or_refused(
     point: RecoveryPoint, tmp_path: Path, passphrase: str
@@ -217,6 +218,7 @@ def test_other_file_types_are_refused_with_a_remedy(tmp_path: Path) -> None:
             open_snapshot_file(tmp_path / name)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("body", sample([b'{"a":"\xff"}', b"not JSON", b"[]", b'{"@class":5}'], 4))
 async def test_recovery_refuses_a_file_with_an_invalid_document(tmp_path: Path, body: bytes) -> None:
     store = build_sample_store(pages=1, per_page=1)

@@ -19,7 +19,7 @@ from quiesce_core.repository.storage.format_file import open_store
 from tests.support.repository.fixtures import PROVIDERS
 from tests.support.repository.timeouts import set_store_timeouts
 
-pytestmark = pytest.mark.usefixtures("fast_retries")
+pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("fast_retries")]
 
 # Valid Base64, as Azure needs it.
 WRONG_KEY = "hunter22"

@@ -34,7 +34,7 @@ from quiesce_core.server.signed_tokens import diagnose_key_pair, sign_token, ver
 from quiesce_core.server.tls import read_certificate_expiry
 from tests.support.company_certificates import CompanyCertificate, Profile, create_root
 
-pytestmark = pytest.mark.filterwarnings("ignore:The RSA key is 1024 bits long")
+pytestmark = [pytest.mark.extended, pytest.mark.filterwarnings("ignore:The RSA key is 1024 bits long")]
 
 DAY = timedelta(days=1)
 

@@ -60,6 +60,8 @@ from tests.support.nodes.entries import (
 from tests.support.nodes.records_node import FakeCallContext
 from tests.support.virtual_time import in_virtual_time
 
+pytestmark = pytest.mark.extended
+
 CLUSTER_ID = "c1"
 # The record cluster of class Person. A new database already uses ids 0 to 5.
 PERSON = 6

@@ -222,6 +222,7 @@ async def test_our_client_is_told_at_once_to_try_another_node(follower: Follower
                 await asyncio.wait_for(connections.call(follower.address, rpc.Records.Write(), 3_600), PATIENT_S)
 
 
+@pytest.mark.extended
 async def test_one_user_cannot_fill_the_connection_to_the_leader(follower: Follower, leaders: list[Leader]) -> None:
     leaders[0].may_answer.clear()
     greedy = WriteRequest(database="greedy", session_id=1)

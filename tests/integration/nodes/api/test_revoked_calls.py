@@ -96,6 +96,7 @@ async def test_writes_that_wait_for_their_turn_are_not_applied(node: SecureNode)
     assert len([record async for record in node.operator.database("shop").scan(class_name="Item")]) == CALLS
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("method", "read"),
     [

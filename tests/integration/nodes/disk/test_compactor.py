@@ -83,6 +83,7 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Node]:
     node.replica.state.close()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("drop", [DROP_DATABASE, DROP_CLUSTER], ids=["database", "cluster"])
 @pytest.mark.parametrize("restart", [False, True])
 def test_drop_frees_space_without_further_writes(node: Node, drop: Any, restart: bool) -> None:
@@ -96,6 +97,7 @@ def test_drop_frees_space_without_further_writes(node: Node, drop: Any, restart:
     assert node.compactor.dropped_bytes == 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("restart", [False, True])
 @pytest.mark.parametrize("turn_off", [False, True])
 def test_trim_frees_the_space_of_changes(node: Node, restart: bool, turn_off: bool) -> None:

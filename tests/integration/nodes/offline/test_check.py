@@ -29,7 +29,7 @@ from tests.support.nodes.damages import INCONSISTENCIES, alter_store, flip_bit, 
 from tests.support.nodes.directories import KilledNode, make_killed_node, start_state
 from tests.support.nodes.entries import dump_store
 
-pytestmark = pytest.mark.disk
+pytestmark = [pytest.mark.extended, pytest.mark.disk]
 
 
 @pytest.fixture(scope="module")

@@ -48,6 +48,8 @@ from tests.support.nodes.snapshots import (
 )
 from tests.support.repository.verification import verify_snapshot
 
+pytestmark = pytest.mark.extended
+
 MEMBERS = {1: "127.0.0.1:7101", 2: "127.0.0.1:7102"}
 
 
@@ -400,7 +402,6 @@ def test_load_from_many_increments_in_many_packs(tmp_path: Path, monkeypatch: py
     assert verify_snapshot(open_repository(tmp_path), "s99").totals.records == len(store.records)
 
 
-@pytest.mark.extended
 def test_changed_byte_is_found_and_named_unless_the_restore_does_not_need_it(tmp_path: Path) -> None:
     """Verification catches the flips that a restore ignores: in a pack's ends, or in bits that do not alter content."""
     manifest = take_snapshot_with_delta(build_sample_store(pages=1, per_page=3), tmp_path, "s1")

@@ -79,6 +79,7 @@ def test_small_restore_starts_no_process(repository: Repository, tmp_path: Path,
     assert not processes
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("workers")
 def test_workers_merge_all_kinds_of_changes_from_an_encrypted_repository(tmp_path: Path) -> None:
     key = generate_key()

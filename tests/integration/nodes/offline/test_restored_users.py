@@ -36,6 +36,8 @@ from tests.support.nodes.entries import Replica, alter, create, new_class, new_d
 from tests.support.nodes.restored import back_up, new_replica
 from tests.support.repository.verification import verify_snapshot
 
+pytestmark = pytest.mark.extended
+
 Capture = pytest.CaptureFixture[str]
 
 

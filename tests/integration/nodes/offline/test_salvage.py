@@ -148,6 +148,7 @@ class PowerLoss(BaseException):
     """Not derived from Exception, so that no error handler catches it."""
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("step", "after"),
     [

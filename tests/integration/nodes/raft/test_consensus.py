@@ -30,6 +30,8 @@ from quiesce_node.raft.disk import Disk
 from quiesce_node.raft.node import AppendedProposals, Proposal, RaftNode, pack_proposals
 from tests.support.nodes.raft_group import CLUSTER_ID, RaftGroup, command, send
 
+pytestmark = pytest.mark.extended
+
 SMALL = {"segment_bytes": 4096, "compact_bytes": 16384, "keep_bytes": 4096, "is_space_low": lambda: True}
 
 

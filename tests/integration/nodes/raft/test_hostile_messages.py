@@ -8,6 +8,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from dev.harness.paths import ROOT
 from dev.harness.waiting import async_until
 from quiesce.internal.v1.peer_pb2 import GetAcknowledgedRequest, GetAcknowledgedResponse, PeerHello
@@ -68,6 +70,7 @@ def fuzz(seed: int) -> None:
                 assert state[0] == state[1], f"node {sender} has changed node {to}"
 
 
+@pytest.mark.extended
 def test_random_messages_neither_crash_core_nor_change_committed_entries() -> None:
     ended = subprocess.run([sys.executable, "-m", __name__, "1"], capture_output=True, text=True, check=False, cwd=ROOT)
     assert ended.returncode == 0, ended.stderr[-3000:]

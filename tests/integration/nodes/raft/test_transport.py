@@ -37,6 +37,7 @@ GREETING = MAGIC + encode_frame(
 )
 
 
+@pytest.mark.extended
 @given(st.lists(st.binary(max_size=300), min_size=1, max_size=8), st.data())
 def test_frames_do_not_depend_on_how_the_network_splits_them(payloads: list[bytes], data: st.DataObject) -> None:
     messages = [RaftBatch(messages=[payload]) for payload in payloads]

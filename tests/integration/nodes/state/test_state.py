@@ -87,6 +87,7 @@ def generate_entries(seed: int) -> list[CommittedEntry]:
     return entries
 
 
+@pytest.mark.extended
 @settings(max_examples=examples(15), deadline=None)
 @given(seed=st.integers(0, 10_000))
 def test_grouping_and_restarts_change_nothing(tmp_path_factory: pytest.TempPathFactory, seed: int) -> None:
@@ -136,6 +137,7 @@ os.kill(os.getpid(), 9)
 """
 
 
+@pytest.mark.extended
 def test_killed_process_keeps_what_was_applied(tmp_path: Path) -> None:
     code = CRASH.format(directory=str(tmp_path))
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=ROOT)
@@ -145,6 +147,7 @@ def test_killed_process_keeps_what_was_applied(tmp_path: Path) -> None:
     assert len(replica.read_bodies(6)) == len(replica.read_index("Person.name")) == 50
 
 
+@pytest.mark.extended
 def test_crash_between_two_parts_of_an_entry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """An entry with a schema change in the middle is written in several batches. Each command must apply only once."""
     commands = (
@@ -221,6 +224,7 @@ except DiskFailed as error:
 """
 
 
+@pytest.mark.extended
 def test_full_disk_stops_the_node_and_keeps_applied_entries(tmp_path: Path) -> None:
     code = FULL.format(directory=str(tmp_path))
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=ROOT)

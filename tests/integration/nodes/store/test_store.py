@@ -287,6 +287,7 @@ def test_current_must_name_a_store(tmp_path: Path) -> None:
 # --- checkpoints
 
 
+@pytest.mark.extended
 def test_checkpoint_is_readable_in_another_process_during_writes(people: Replica, tmp_path: Path) -> None:
     fill(people, 1500)
     people.apply_ok(new_database("system"))

@@ -104,6 +104,7 @@ def _to_milliseconds(value: date | int) -> int:
 
 
 # Each example writes files, so it would take minutes to shrink one.
+@pytest.mark.extended
 @settings(max_examples=EXAMPLES, phases=[Phase.reuse, Phase.generate], suppress_health_check=list(HealthCheck))
 @given(st.lists(TYPED_VALUES, min_size=8, max_size=20), st.lists(OTHER_VALUES, max_size=3))
 def test_each_value_in_each_column_is_kept_or_counted(

@@ -90,6 +90,7 @@ def test_each_verb_and_noun_lead_to_the_group(read_error: ReadError) -> None:
                 assert f"Use `quiesce {group} " in read_error(f"{verb} {noun}")
 
 
+@pytest.mark.extended
 def test_each_option_habit_gets_a_hint_in_each_command_with_an_equivalent(read_error: ReadError) -> None:
     options = {path: {name for param in command.params for name in param.opts} for path, command in iter_commands()}
     for habit, equivalents in OPTION_HABITS.items():

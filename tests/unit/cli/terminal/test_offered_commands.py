@@ -117,6 +117,7 @@ def test_path_in_a_command_is_quoted() -> None:
     assert "`quiesce nodes check '/my data'`" in ChecksumMismatch(node_id=1, detail="x", path="/my data").message()
 
 
+@pytest.mark.extended
 def test_offered_commands_are_complete() -> None:
     commands = list(iter_offered_commands())
     assert len(commands) > 50

@@ -253,6 +253,7 @@ def test_the_result_of_a_change_names_the_cluster(capsys: pytest.CaptureFixture[
     assert json.loads(line)["target"] == {"context": "prod", "addresses": "127.0.0.1:7101"}
 
 
+@pytest.mark.extended
 def test_commands_print_through_output_only() -> None:
     """Code that writes directly to a terminal must escape control characters itself, as the listed modules do."""
     direct = re.compile(r"\bprint\(|click\.(echo|secho|confirm|prompt)\(|std(out|err)\.write\(")

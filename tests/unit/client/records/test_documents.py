@@ -44,6 +44,7 @@ from tests.support.nodes.hostile_commands import BODIES
 from tests.support.sampling import examples
 
 
+@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore:Generating overly large repr")
 @given(documents)
 @settings(max_examples=examples(200))

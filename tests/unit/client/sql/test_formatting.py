@@ -140,6 +140,7 @@ selects = st.builds(
 ).filter(lambda select: select.projections or select.target)
 
 
+@pytest.mark.extended
 @given(selects)
 @settings(max_examples=examples(300), deadline=None)
 def test_formatted_syntax_tree_parses_to_the_same_tree(select: Select) -> None:

@@ -107,6 +107,7 @@ def generate_condition(random: Random) -> str:
     return f"{random.choice(OPERANDS)} {operator} {random.choice(CONSTANTS)}"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("zone", ["UTC", "Asia/Tokyo"])
 def test_generated_scans_equal_those_of_whole_records(zone: str) -> None:
     random = Random(zone)
@@ -132,6 +133,7 @@ def test_generated_scans_equal_those_of_whole_records(zone: str) -> None:
     assert_same_as_full_evaluation(database, texts)
 
 
+@pytest.mark.extended
 def test_generated_paths_equal_those_that_are_evaluated_whole() -> None:
     random = Random(1)
     database = SqlDatabase()

@@ -23,6 +23,7 @@ def parse_or_fail(text: str) -> object:
         return type(error), str(error)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "pattern",
     [

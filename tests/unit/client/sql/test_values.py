@@ -195,6 +195,7 @@ def test_index_changes_neither_rows_nor_order(monkeypatch: pytest.MonkeyPatch) -
     assert [memory.run(query) for query in queries] == expected
 
 
+@pytest.mark.extended
 def test_compiled_in_gives_the_answers_of_the_loop() -> None:
     def answer(test: Callable[..., bool], *arguments: Any) -> bool | None:
         with suppress(UnfitValue):

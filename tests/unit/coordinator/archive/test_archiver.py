@@ -298,6 +298,7 @@ async def test_missing_file_needs_a_new_snapshot(busy_cluster: LoggingCluster) -
     assert "missing" in window.gap.gap
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("small_groups")
 @pytest.mark.parametrize("first_lost_group", [0, 1])
 @pytest.mark.parametrize("has_end_markers", [False, True])
@@ -389,6 +390,7 @@ def write_with_divergence(cluster: LoggingCluster, node: int, kind: str) -> None
     cluster.changes += read_changes(cluster.replica.state.store, before)
 
 
+@pytest.mark.extended
 @pytest.mark.promise("P17", fault="one replica has diverged silently")
 @pytest.mark.parametrize("node", [1, 2, 3])
 @pytest.mark.parametrize("kind", ["wrong", "missing", "extra", "time", "trimmed", "off"])
@@ -543,6 +545,7 @@ async def test_changes_wait_in_the_change_log_while_an_upload_hangs(
     assert cluster.read_archived() == cluster.changes
 
 
+@pytest.mark.extended
 async def test_archiver_outlasts_a_long_outage_and_names_it(
     busy_cluster: LoggingCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -567,6 +570,7 @@ async def test_archiver_outlasts_a_long_outage_and_names_it(
     assert busy_cluster.read_archived() == busy_cluster.changes
 
 
+@pytest.mark.extended
 async def test_files_are_smaller_on_a_slow_link(cluster: LoggingCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     loop = asyncio.get_running_loop()
 

@@ -126,6 +126,7 @@ async def test_new_first_repository_catches_up_before_the_archiver_appends(site:
     assert compute_coverage(site.open_archive("offsite")).gaps == []
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_trimmed", [False, True])
 async def test_swap_during_an_outage_is_no_rollback_and_a_new_timeline_resolves_it(
     site: TwoRepositories, is_trimmed: bool

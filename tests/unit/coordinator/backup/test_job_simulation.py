@@ -49,6 +49,7 @@ def test_every_order_of_events_keeps_the_invariants() -> None:
     assert fallbacks > 2
 
 
+@pytest.mark.extended
 def test_small_sample_keeps_the_invariants() -> None:
     assert JOB_STATE_SUCCEEDED in {world.job.state for world in outcomes(range(30))}
 

@@ -134,6 +134,7 @@ def test_unresponsive_replica_is_noted_and_does_not_block() -> None:
     assert outcome(compare(2, A, make_replica_results(n1="!", n3=B))) == (False, (1,), ())
 
 
+@pytest.mark.extended
 @given(st.text("abc", min_size=1, max_size=1), st.lists(st.sampled_from(["a", "b", "c", "-", "!"]), max_size=6))
 def test_replica_comparison_follows_majority_rule(own: str, said: list[str]) -> None:
     judgement = compare(1, own, make_replica_results(**{f"n{node}": what for node, what in enumerate(said, 2)}))

@@ -173,6 +173,7 @@ async def test_a_failed_drill_raises_its_error_and_unverifies_a_damaged_snapshot
         assert temporary.alive == 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("cluster_id", "has_continuous_backup", "should_wait"),
     [

@@ -306,6 +306,7 @@ async def test_a_cancelled_drill_removes_its_cluster(location: str) -> None:
         assert steps.cluster.alive == 0
 
 
+@pytest.mark.extended
 @settings(max_examples=examples(200))
 @given(st.dictionaries(st.sampled_from(STEPS), st.sampled_from([fails, is_damaged, hangs, is_interrupted, has_a_bug])))
 def test_a_drill_always_cleans_up_and_verifies_only_if_every_step_passed(

@@ -316,6 +316,7 @@ async def test_job_that_cannot_be_recorded_returns_its_slot() -> None:
             await call_run(service)
 
 
+@pytest.mark.extended
 async def test_many_jobs_of_one_user_leave_the_ended_jobs_of_others() -> None:
     world = ScriptedRecoveries()
     service, _ = await world.start_coordinator()

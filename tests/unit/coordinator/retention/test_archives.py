@@ -73,6 +73,7 @@ async def test_changes_expire_also_if_all_snapshots_stay(tmp_path: Path) -> None
     assert (len(coordinator.snapshot_ids()), archive.list_groups()[0]) == (2, 3)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("snapshots", "first_group"), [([], 0), ([2], 0), ([29], 0)])
 async def test_changes_stay_if_they_are_in_the_window_or_needed(
     tmp_path: Path, snapshots: list[int], first_group: int

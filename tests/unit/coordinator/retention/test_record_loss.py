@@ -85,6 +85,7 @@ def site(tmp_path: Path) -> PolicyWithSnapshots:
     return PolicyWithSnapshots(tmp_path)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("counts", "pinned", "losses"),
     [

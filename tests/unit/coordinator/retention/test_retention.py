@@ -190,6 +190,7 @@ async def test_a_coordinator_clock_that_is_ahead_ages_no_snapshot(running: tuple
     assert (await client.apply("nightly")).removed == ["s0"]
 
 
+@pytest.mark.extended
 async def test_a_long_plan_reads_each_manifest_a_few_times(
     running: tuple[Coordinator, AsyncRetention], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -117,6 +117,7 @@ async def site(tmp_path: Path) -> WatchedRetention:
     return site
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("backups_between_readings", [1, 2, 9])
 async def test_retention_is_not_reported(site: WatchedRetention, backups_between_readings: int) -> None:
     for number in range(1, 19):
@@ -213,6 +214,7 @@ async def test_production_policy_that_simply_runs_is_not_reported(site: WatchedR
         assert len(repository.list_snapshot_ids()) == 14
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("daily", [1, 14])
 async def test_retention_around_a_change_of_its_rules_is_not_reported(site: WatchedRetention, daily: int) -> None:
     site.publish("day3", 3)
@@ -222,6 +224,7 @@ async def test_retention_around_a_change_of_its_rules_is_not_reported(site: Watc
     assert await site.list_new_incidents() == []
 
 
+@pytest.mark.extended
 async def test_pin_that_a_second_loss_of_records_replaces_is_not_reported(site: WatchedRetention) -> None:
     await site.change_policy(copy_to=["offsite"])
     for day, records in enumerate([9000, 10, 9000, 9000, 10, 10, 10, 10], start=3):
@@ -267,6 +270,7 @@ async def test_copies_that_stop_without_a_condition_are_reported_once(site: Watc
     assert incident.startswith("Repository offsite no longer receives the snapshots of policy nightly.")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("cause", ["condition", "pause", "standby"])
 async def test_missing_backups_with_a_known_cause_are_not_reported(
     site: WatchedRetention, cause: str, monkeypatch: pytest.MonkeyPatch

@@ -229,6 +229,7 @@ def test_retries_of_a_manual_run_are_manual_and_scheduled_runs_are_not() -> None
     assert (table.running, table.manual) == (True, False)
 
 
+@pytest.mark.extended
 @settings(max_examples=examples(200), deadline=None)
 @given(st.data())
 def test_runs_never_overlap_and_every_due_time_is_decided(data):
@@ -385,6 +386,7 @@ def compute_reference_times(expression: str, zone: str) -> list[int]:
     return [minute * MINUTE for minute in sorted(due)]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("zone", sample(ZONES, one_in=4))
 def test_reference_handles_dst_changes(zone: str) -> None:
     changes = wall(zone).changes
@@ -408,6 +410,7 @@ def test_cron_matches_reference_for_two_years(expression: str, zone: str) -> Non
     assert seen == due, _difference(seen, due, zone)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("expression", "zone"), sample(itertools.product(EXPRESSIONS, CHANGING), one_in=14))
 def test_next_and_previous_times_are_correct_around_dst_changes(expression: str, zone: str) -> None:
     due = compute_reference_times(expression, zone)
@@ -588,6 +591,7 @@ def test_two_years_with_an_absent_coordinator_and_runs_that_take_too_long(
         assert len(runs) > len(due) / 8
 
 
+@pytest.mark.extended
 def test_two_years_of_failures_are_retried_as_configured_and_raise_alarms() -> None:
     zone = "Europe/Berlin"
     rng = random.Random(7)

@@ -354,6 +354,7 @@ def round_trip_body(body: bytes) -> bytes:
     return back.body
 
 
+@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore:Generating overly large repr")
 @given(documents)
 @example(Document(a=b"", b=Byte(-128), c=Document(d=b"", e=[b"", Byte(-128)])))

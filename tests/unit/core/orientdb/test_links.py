@@ -81,6 +81,7 @@ def read_exported_documents(path: Path) -> dict[RID, Document]:
     return found
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("file", "field", "options"),
     [
@@ -284,6 +285,7 @@ def encode_body(document: dict[str, object], form: str) -> bytes:
 BODIES = st.builds(encode_body, DOCUMENTS, st.sampled_from(["utf-8", "ascii", "escaped"]))
 
 
+@pytest.mark.extended
 @settings(max_examples=examples(200))
 @given(
     RIDS, RIDS, RIDS, st.lists(st.tuples(st.sampled_from([DOCUMENT_KIND, DOCUMENT_KIND, BLOB]), BODIES)), st.booleans()

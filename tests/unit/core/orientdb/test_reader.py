@@ -101,6 +101,7 @@ def exports(draw: st.DrawFn) -> str:
     return draw(st.sampled_from(["", "\ufeff"])) + "{" + ",".join(chosen) + "}" + draw(st.sampled_from(["", "\n"]))
 
 
+@pytest.mark.extended
 @settings(max_examples=examples(250), deadline=None)
 @given(text=exports(), chunk_bytes=st.integers(1, 200), packed=st.booleans())
 @example(text='{"whatever":-0.0}', chunk_bytes=1, packed=False)
@@ -388,6 +389,7 @@ def test_truncated_real_file_is_rejected(tmp_path: Path) -> None:
         assert caught.value.fields["byte"] == str(end)
 
 
+@pytest.mark.extended
 def test_memory_is_bounded_by_the_largest_value(tmp_path: Path) -> None:
     path = tmp_path / "large.json"
     record = b'{"@type":"d","@rid":"#14:%d","@version":1,"t":"%b"}'

@@ -124,6 +124,7 @@ def test_deep_values_do_not_crash() -> None:
         assert parse_natively('{"@rid":"#1:1","a":' + bracket * 1_000_000)[0] == []
 
 
+@pytest.mark.extended
 @settings(max_examples=examples(1_000), deadline=None)
 @given(seed=st.integers(0, 2**32))
 def test_native_and_python_parsers_agree(seed: int) -> None:
@@ -226,6 +227,7 @@ def make_native_formatter(wanted: list[int] | None, ids: ClusterIdMapper, seen: 
     )
 
 
+@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore:Generating overly large repr")
 @settings(deadline=None, max_examples=examples(400))
 @given(

@@ -68,6 +68,7 @@ def index_naively(owners: Owners, contents: dict[RID, Content], classes: Sequenc
     return {key: normalize(content) for key, content in named.items() if not classes or key[1] in ("A", "B")}
 
 
+@pytest.mark.extended
 @settings(max_examples=examples(500))
 @given(
     owners=st.tuples(_OWNERS, _OWNERS),

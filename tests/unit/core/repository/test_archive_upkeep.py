@@ -204,6 +204,7 @@ def test_a_copy_refuses_a_target_whose_other_archive_has_more_files(tmp_path: Pa
     assert copy_archive(old, target).files == 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_interrupted", [False, True])
 def test_a_deleted_archive_can_be_written_and_copied_again(tmp_path: Path, is_interrupted: bool) -> None:
     source = fill(create(tmp_path / "source"))
@@ -294,6 +295,7 @@ def test_pruning_continues_past_a_file_that_cannot_be_deleted(tmp_path: Path, im
     assert prune_archive(archive, 2, clock_ms()) == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("deletions", [0, 1, 3, 5, 7])
 def test_pruning_continues_after_a_crash(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, deletions: int) -> None:
     archive = fill(repository := create(tmp_path))

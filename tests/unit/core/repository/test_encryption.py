@@ -201,6 +201,7 @@ def test_an_interrupted_creation_can_be_repeated(tmp_path: Path, monkeypatch: py
         create_repository(str(tmp_path), {"cluster": CLUSTER}, 1)
 
 
+@pytest.mark.extended
 def test_key_commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     monkeypatch.chdir(tmp_path)
     assert run(["repository", "init", "r", "--key-file", "c.key"]) == 2

@@ -178,6 +178,7 @@ def read(objects: Objects, snapshot_id: str) -> Bodies:
     return bodies
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("key", ["", "a passphrase", generate_key()], ids=["plain", "passphrase", "random key"])
 def test_format_documentation_suffices_to_read_repository(tmp_path: Path, key: str) -> None:
     keys = {"one": key, "other": generate_key()} if key else {}

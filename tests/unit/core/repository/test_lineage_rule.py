@@ -98,6 +98,7 @@ def test_legacy_marker_is_honored_unless_it_hides_a_write(repository: Repository
         choose(repository, END)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("data", "has_trial"),
     [

@@ -152,6 +152,7 @@ async def count_response_parts(answers: AsyncIterator[CombineResponse]) -> int:
     return sum([len(answer.parts) async for answer in answers])
 
 
+@pytest.mark.extended
 async def test_the_number_of_parts_is_limited() -> None:
     service = StubRecordsService()
     for count in (0, BATCHED_REQUESTS + 1):

@@ -377,6 +377,7 @@ def test_delayed_rejection_causes_no_state_transfer():
     assert matches(leader)[3] == 8
 
 
+@pytest.mark.extended
 def test_campaign_does_not_copy_unapplied_entries():
     """tikv/raft-rs#530."""
     # glibc maps new memory for a block above 32 MiB, so a copy of this entry would raise the peak.

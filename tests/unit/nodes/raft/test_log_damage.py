@@ -36,6 +36,7 @@ def create_log(directory: Path, segment_bytes: int) -> tuple[Path, int]:
     return boundary
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("segment_bytes", [800, 1 << 20])
 def test_damage_in_applied_entries_preserves_raft_guarantees(tmp_path: Path, segment_bytes: int) -> None:
     last_path, last_byte = create_log(tmp_path, segment_bytes)

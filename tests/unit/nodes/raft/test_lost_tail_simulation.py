@@ -189,6 +189,7 @@ def simulate(seed: int, *, loses_tails: bool) -> Counter[str]:
     return cluster.stops
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed_count", [20, pytest.param(1000, marks=pytest.mark.long)])
 def test_nodes_on_an_abandoned_history_stop(seed_count: int) -> None:
     stops = sum((simulate(seed, loses_tails=True) for seed in range(seed_count)), Counter[str]())

@@ -71,6 +71,7 @@ def test_a_failed_write_changes_no_checksum(replica: Replica) -> None:
     replica.apply_refused(entries.write(create("Person"), delete(cluster, 0), delete(cluster, 99)))
 
 
+@pytest.mark.extended
 @settings(max_examples=examples(60), deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.lists(st.lists(COMMANDS, min_size=1, max_size=4), min_size=3, max_size=8))
 def test_checksums_follow_random_commands(log: list[list[Command]]) -> None:

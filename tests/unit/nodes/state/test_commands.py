@@ -127,6 +127,7 @@ def preserve(size: int, section: str = "functions", database: str = "people") ->
     return alter_schema(change, database=database)
 
 
+@pytest.mark.extended
 def test_definition_larger_than_message_is_refused(empty: Replica) -> None:
     empty.apply_ok(preserve(DEFINITION_BYTES - 10_000))
     reason, fields = empty.apply_refused(preserve(20_000, "more"))
@@ -138,6 +139,7 @@ def test_definition_larger_than_message_is_refused(empty: Replica) -> None:
     empty.apply_ok(preserve(10))
 
 
+@pytest.mark.extended
 def test_a_definition_grows_in_many_steps(empty: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(changes, "DEFINITION_BYTES", 5_000)
     outcomes = [empty(alter_schema(new_class(f"Class{number}")))[0] for number in range(200)]
@@ -147,6 +149,7 @@ def test_a_definition_grows_in_many_steps(empty: Replica, monkeypatch: pytest.Mo
     assert 4_800 < found.size <= 5_000
 
 
+@pytest.mark.extended
 def test_all_definitions_fit_one_response(empty: Replica) -> None:
     for name in ("one", "two"):
         empty.apply_ok(new_database(name))

@@ -262,6 +262,7 @@ def test_edges_cannot_leave_the_graph_before_their_class_is_dropped(graph: Repli
         assert "dangling edges" in graph.apply_refused(changes)[1]["detail"]
 
 
+@pytest.mark.extended
 def test_full_vertex_refuses_new_edges_but_loses_old_ones(graph: Replica) -> None:
     free_bytes = RECORD_BYTES - len(read_record(graph, ADA).body) - len('"text":"",')
     graph.apply_ok(write(update(ADA, person(name="Ada", text="x" * free_bytes))))

@@ -83,6 +83,7 @@ def build_replica(directory: Path) -> Replica:
     return replica
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", sample(range(2), one_in=2))
 def test_generated_writes_cause_no_fault_and_store_valid_json(tmp_path: Path, seed: int) -> None:
     random = Random(seed)

@@ -243,6 +243,7 @@ WORK = st.one_of(
 )
 
 
+@pytest.mark.extended
 @settings(max_examples=examples(100))
 @given(
     st.sampled_from(("UNIQUE", "NOTUNIQUE", "DICTIONARY")),

@@ -44,6 +44,7 @@ def measure_work(replica: Replica, measured: Command) -> int:
     return budget.spent
 
 
+@pytest.mark.extended
 def test_expectations_on_a_large_record_stop_at_the_budget(replica: Replica) -> None:
     store_record(replica, RECORD_BYTES - 100)
     with mock.patch.object(PendingChanges, "get_record", autospec=True, side_effect=PendingChanges.get_record) as read:

@@ -456,6 +456,7 @@ def read_state(replica: Replica) -> tuple[dict[tuple[int, int], tuple[int, str]]
     return records, matches
 
 
+@pytest.mark.extended
 @settings(max_examples=examples(100), deadline=None)
 @given(batches=st.lists(st.lists(OPERATIONS, min_size=1, max_size=6), min_size=1, max_size=8))
 def test_batches_match_the_model(

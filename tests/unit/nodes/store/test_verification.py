@@ -50,6 +50,7 @@ def test_intact_files_pass(tmp_path, records):
         verify_store_file(path)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("records", "stride"), [(10, 1), (20_000, 997)])
 def test_flipped_bit_in_any_block_of_a_table_is_found(tmp_path, records, stride):
     table = max(create_checkpoint(tmp_path, records).glob("*.sst"), key=lambda path: path.stat().st_size)

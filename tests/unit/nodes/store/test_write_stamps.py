@@ -54,6 +54,7 @@ def shorten_record_by_record(path: Path) -> Iterator[None]:
         yield
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "pattern"), [("stopped", "MANIFEST-*"), ("killed", "MANIFEST-*"), ("killed", "*.log")]
 )

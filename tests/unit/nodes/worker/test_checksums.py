@@ -40,6 +40,7 @@ def publish_with_rows(repository: Repository, manifest: Manifest, rows: list[Seg
     repository.publish_manifest(replace(manifest, table=table, records_checksum=checksum))
 
 
+@pytest.mark.extended
 @settings(max_examples=examples(100), deadline=None)
 @given(RECORD_CHANGES, RECORD_CHANGES, st.booleans())
 def test_wrong_base_or_stamp_never_corrupts_snapshot(
@@ -87,6 +88,7 @@ def test_record_corrupted_on_disk_is_not_backed_up(tmp_path: Path) -> None:
     assert take_snapshot(store, tmp_path, "s2", databases=("atlas",))[0].totals.records == 160
 
 
+@pytest.mark.extended
 @settings(max_examples=examples(75), deadline=None)
 @given(st.data(), RECORD_CHANGES, st.sampled_from([(1, 1, b"damaged"), (7, 1, b"{}"), None]), st.booleans())
 def test_damaged_record_never_reaches_an_incremental_snapshot(

@@ -69,6 +69,7 @@ def test_upload_follows_the_changes_in_a_segment_of_4_mb(tmp_path: Path) -> None
     assert_restorable(tmp_path, second, store)
 
 
+@pytest.mark.extended
 def test_deltas_have_no_chains_and_pages_get_new_bases_in_turn(tmp_path: Path) -> None:
     store = build_store(50, 200)
     manifests = []

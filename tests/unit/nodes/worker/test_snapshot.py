@@ -242,6 +242,7 @@ def test_corrupted_pack_is_not_reused(tmp_path: Path) -> None:
     verify_snapshot(open_repository(tmp_path), "s2")
 
 
+@pytest.mark.extended
 def test_sparse_packs_are_repacked(tmp_path: Path) -> None:
     store = MemoryStore()
     repository = open_repository(tmp_path, create=True)
@@ -470,6 +471,7 @@ def test_page_with_different_stamp_is_read_at_any_log_position(tmp_path: Path) -
     assert verify_snapshot(open_repository(tmp_path), "s2") == manifest
 
 
+@pytest.mark.extended
 @settings(max_examples=examples(100), deadline=None)
 @given(st.lists(RECORD_CHANGES, min_size=1, max_size=3), st.sampled_from([(), ("world",), ("atlas", "world")]))
 def test_verified_content_id_equals_snapshot_content_id(

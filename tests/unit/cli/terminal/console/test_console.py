@@ -327,6 +327,7 @@ def test_statement_start_position_is_tracked() -> None:
     ]
 
 
+@pytest.mark.extended
 @given(st.text(alphabet="aS;'\"`\\\n-/*# #", max_size=40))
 def test_splitting_preserves_script_text(script: str) -> None:
     found = list(split_script(script))
