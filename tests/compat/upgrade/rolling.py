@@ -164,7 +164,7 @@ class Upgrade:
         addresses = {"QUIESCE_CLUSTER": cluster.addresses, "QUIESCE_COORDINATOR": cluster.coordinator_address}
         done = subprocess.run(
             [Path(build.python).with_name("quiesce"), *shlex.split(command)],
-            cwd=build.directory, env={**os.environ, **addresses},
+            cwd=build.directory, env={**os.environ, **build.environment, **addresses},
             stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=_SERVES_S, check=False,
         )  # fmt: skip
         if done.returncode != (error.exit_code if error else 0) or (error and error.name not in done.stdout):

@@ -3,13 +3,13 @@
 import json
 import os
 import random
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 import pytest
 
 from dev.harness.builds import Build
-from quiesce.errors import SchemaChangeNotUndone
 from quiesce.rpc.credentials import uses_tls
 from quiesce_node.levels import LEVEL
 from tests.compat.upgrade import builds
@@ -22,8 +22,8 @@ SEED = int(os.environ.get("SEED") or 1)
 THIS = Build("this")
 
 
-def use_new_features_at_the_old_level(upgrade: Upgrade) -> None:
-    """Store the kinds of jobs, documents and repository objects that version 0.6.0 does not know."""
+def store_with_this_version(upgrade: Upgrade) -> None:
+    """Write the documents and repository objects that the everyday commands do not write."""
     run = partial(upgrade.run_command, THIS)
     console = f"console --database {DATABASE} --yes -c"
     run(f"policies update {POLICY} --max-loss-percent 40")
@@ -36,12 +36,26 @@ def use_new_features_at_the_old_level(upgrade: Upgrade) -> None:
     statements = json.loads(run(f"history --database {DATABASE} --class Note --output json").splitlines()[-1])
     run(f"undo {statements['statements'][-1]['id']} --yes")
     run(f"recover --at before-mistake --database {DATABASE} --as recovered --yes")
-
-    # Undoing a schema change needs the next level, and must say so.
     run("restore-points create before-migration")
     run("console --database recovered --yes -c 'CREATE PROPERTY Note.price INTEGER'")
-    refusal = run("undo --since before-migration --database recovered --yes", SchemaChangeNotUndone)
-    assert "requires cluster level 5" in refusal
+
+
+def use_after_the_rollback(upgrade: Upgrade, last: Build) -> None:
+    """Check that the last version understands what `store_with_this_version` has written."""
+    run = partial(upgrade.run_command, last)
+    assert '"max_loss_percent":40' in run(f"policies show {POLICY} --output json")
+    assert "before-mistake" in run("restore-points list")
+    run("undo --since before-migration --database recovered --yes")
+
+
+def check_contexts_are_shared(upgrade: Upgrade, last: Build, addresses: str, directory: Path) -> None:
+    """Check that each version keeps the TLS setting of a context that the other version has written."""
+    environment = {"XDG_CONFIG_HOME": str(directory)}
+    this, last = (replace(build, environment=environment) for build in (THIS, last))
+    upgrade.run_command(this, f"context add shared --cluster {addresses} --coordinator {addresses} --verify-host")
+    for build in (last, this):
+        upgrade.run_command(build, "context use shared")
+    assert json.loads((directory / "quiesce" / "contexts.json").read_text())["contexts"]["shared"]["verify_host"]
 
 
 @pytest.mark.promise("P31", fault="each daemon is replaced, and rolled back")
@@ -61,10 +75,12 @@ def test_rolling_upgrade_from_the_last_published_version(tmp_path: Path) -> None
         upgrade.serves_clients_of(last)
         upgrade.coordinators_to(THIS)
         upgrade.serves_clients_of(last)
-        use_new_features_at_the_old_level(upgrade)
+        store_with_this_version(upgrade)
+        check_contexts_are_shared(upgrade, last, harness.cluster.addresses, tmp_path / "config")
 
         upgrade.coordinators_to(last)
         upgrade.to(last)
+        use_after_the_rollback(upgrade, last)
         upgrade.serves_clients_of(last)
         upgrade.check_schedule()
 
@@ -76,7 +92,6 @@ def test_rolling_upgrade_from_the_last_published_version(tmp_path: Path) -> None
         if last_level < LEVEL:
             upgrade.is_refused(last)
         upgrade.serves_clients_of(THIS)
-        upgrade.run_command(THIS, "undo --since before-migration --database recovered --yes")
         upgrade.check_schedule()
 
 
