@@ -37,15 +37,15 @@ say = @printf '\n==> %s\n' '$(1)'
 
 .PHONY: help help-all
 help:
-	@echo 'make test      Unit and integration tests, and one scenario for each promise'
-	@echo '.ci/run        Also the linters, the guides, OrientDB, the simulation, and more scenarios with faults'
-	@echo 'make test-all  All unit, integration and e2e tests, and 40 crashes; continues after an interruption'
+	@echo 'make test       Unit and integration tests, and one scenario for each promise'
+	@echo '.ci/run         Also the linters, the guides, OrientDB, the simulation, and more scenarios with faults'
+	@echo 'make test-long  The tests that are too slow for .ci/run; PARTS="backup archive" runs only these parts'
 	@echo
-	@echo 'make demo      Back up under load through gRPC and on a schedule, undo a mistake, lose the cluster, restore it'
-	@echo 'make build     Build the command .venv/bin/quiesce'
-	@echo 'make lint      Check style, types, structure and generated files; see also `make format` and `make generate`'
-	@echo 'make docs      Build the documentation site in build/site'
-	@echo 'make help-all  List all targets: single suites, benchmarks, packages'
+	@echo 'make demo       Back up under load through gRPC and on a schedule, undo a mistake, lose the cluster, restore it'
+	@echo 'make build      Build the command .venv/bin/quiesce'
+	@echo 'make lint       Check style, types, structure and generated files; see also `make format` and `make generate`'
+	@echo 'make docs       Build the documentation site in build/site'
+	@echo 'make help-all   List all targets: single suites, benchmarks, packages'
 
 # Lists each target that has a `##` comment, below the `##@` headings. A semicolon in a comment starts a new line.
 help-all:
@@ -94,9 +94,9 @@ test-extended: install-tools group-lint group-docs ## Run more faults for each p
 	$(call say,scenarios with faults$(,) guides$(,) and tests with other programs)
 	@$(PYTEST) tests/e2e tests/integration tests/unit -m "extended and not long" -n 4 $(OPTIONS)
 
-.PHONY: test-all
-test-all: install-tools group-lint group-docs ## Run all unit, integration and e2e tests, and 40 crashes; SHARDS="backup archive"
-	@$(BIN)/python -m tests.support.shards $(SHARDS)
+.PHONY: test-long
+test-long: install-tools group-lint group-docs ## Run the tests that are too slow for .ci/run; PARTS="backup archive"; OPTIONS=--list names the parts
+	@$(BIN)/python -m tests.support.long_parts $(OPTIONS) $(PARTS)
 
 .PHONY: test-exhaustive
 test-exhaustive: install-tools ## Run the unit tests with all their cases, where `make test` runs a sample
@@ -111,70 +111,28 @@ coverage: install-tools group-lint group-docs ## Measure which lines and branche
 	@$(BIN)/coverage html --quiet
 	@$(BIN)/coverage report
 
-##@ Tests with generated faults and inputs
-
-.PHONY: test-simulation
-test-simulation: build group-test ## Simulate whole clusters with faults of networks, disks and clocks; SEEDS=200 SEED=7
-	@$(BIN)/python -m tests.robustness.simulation --seeds $(or $(SEEDS),200) $(if $(SEED),--first $(SEED))
-
-# The minimum duration of the chaos test and of the search for costly requests.
-MINUTES ?= 2
-.PHONY: test-chaos
-test-chaos: install-minio ## Kill, suspend and partition real nodes, and check linearizability; MINUTES=2 SEED=7 RECOVERY_POINTS=0 STANDBY=1 LEARNER=1 SAMPLE=1
-	$(call say,chaos test: $(MINUTES) minutes of faults)
-	@$(BIN)/python -m tests.robustness.chaos --minutes $(MINUTES) $(if $(SAMPLE),--sample) $(if $(STANDBY),--standby --nodes 3) $(if $(LEARNER),--learner) $(if $(RECOVERY_POINTS),--points $(RECOVERY_POINTS)) $(if $(SEED),--seed $(SEED))
-
-.PHONY: test-crashes
-test-crashes: build group-test ## Kill or suspend a daemon at each failpoint of a backup or recovery; SAMPLE=4 POINTS="part of a name"; POINTS=learner for backups from a learner
-	@$(BIN)/python -m tests.robustness.crashes $(if $(SAMPLE),--sample $(SAMPLE)) $(POINTS)
+##@ Tests with generated faults and inputs; for the others, run: .venv/bin/python -m tests.robustness
 
 .PHONY: test-power-cuts
-test-power-cuts: build group-test ## Cut the power of commands and clusters at their fsyncs (needs root); SAMPLE=1 OPTIONS="-k init"
+test-power-cuts: build group-test ## Cut the power of commands and clusters at their fsyncs (needs root); OPTIONS="-k init"
 	$(call say,power cuts on loop-mounted file systems)
-	@EXHAUSTIVE=$(if $(SAMPLE),,1) $(BIN)/python -m pytest tests/robustness/power_cuts $(OPTIONS)
+	@EXHAUSTIVE=1 $(BIN)/python -m pytest tests/robustness/power_cuts $(OPTIONS)
 
-.PHONY: test-disk-damage
-test-disk-damage: build group-test ## Damage the files of one node of three under load; SEEDS=500 SEED=7
-	$(call say,damaged files)
-	@$(BIN)/python -m tests.robustness.disk_damage --count $(or $(SEEDS),500) $(if $(SEED),--seed $(SEED))
-
-.PHONY: test-slow-networks
-test-slow-networks: install-minio ## Back up, copy, archive, prune and restore over slow or interrupted links; SEEDS=200 SEED=7
-	@$(BIN)/python -m tests.robustness.slow_networks --count $(or $(SEEDS),200) $(if $(SEED),--seed $(SEED))
-
-.PHONY: test-backup-histories
-test-backup-histories: build group-test ## Compare each recovery point of generated backup histories with a model; SEEDS=2000 SEED=7
-	@$(BIN)/python -m tests.robustness.backup_histories --count $(or $(SEEDS),2000) $(if $(SEED),--seed $(SEED))
-
-.PHONY: test-undos
-test-undos: build group-test ## Compare generated undos, recoveries and migrations with a model; SEEDS=500 in one process, REAL=20 with daemons; SEED=7 ONLY=migrations
-	@$(BIN)/python -m tests.robustness.undos $(if $(SEEDS),--count $(SEEDS)) $(if $(REAL),--real $(REAL)) $(if $(ONLY),--only $(ONLY)) $(if $(SEED),--seed $(SEED))
-
-.PHONY: test-costly-requests
-test-costly-requests: build group-test ## Search for the requests that take the most processor time; MINUTES=2 SEED=7
-	@$(BIN)/python -m tests.robustness.costly_requests --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
-
-TARGETS ?= documents messages patterns tables
-FUZZ_SECONDS ?= 300
 FUZZ_COUNTERS := level=3 inline-8bit-counters pc-table trace-compares
 .PHONY: test-fuzz
-test-fuzz: build group-test ## Fuzz the native parsers with libFuzzer; TARGETS=patterns FUZZ_SECONDS=300
+test-fuzz: build group-test ## Fuzz the native parsers with libFuzzer; OPTIONS="--only patterns --minutes 5"
 	@test -d build/fuzz/python || $(UV) pip install --quiet --no-deps --target build/fuzz/python atheris==3.1.0
 	@PYO3_PYTHON=$(CURDIR)/$(BIN)/python PYO3_BUILD_EXTENSION_MODULE=1 $(CARGO) rustc --quiet --release --locked \
 		--features extension-module $(CARGO_MANIFEST) --target-dir build/fuzz -- \
 		--cfg fuzzing -Coverflow-checks -Cpasses=sancov-module $(FUZZ_COUNTERS:%=-Cllvm-args=-sanitizer-coverage-%)
-	@for target in $(TARGETS); do $(BIN)/python -m tests.robustness.fuzz $$target --seconds $(FUZZ_SECONDS) || exit; done
-
-.PHONY: test-mutants
-test-mutants: install-tools ## Plant deliberate bugs in a copy of the code, and check that the tests fail; SAMPLE=8 MUTANTS="part of a name"
-	@$(BIN)/python -m tests.robustness.mutants $(if $(SAMPLE),--sample $(SAMPLE)) $(MUTANTS)
+	@$(BIN)/python -m tests.robustness fuzz $(OPTIONS)
 
 ##@ Tests with other programs and versions
 
 .PHONY: test-interop
-test-interop: build group-test ## Compare exports and SQL with OrientDB, and run the Go and Java examples; needs Java, Maven and Go; LARGE=1 for large files, SEEDS=500 QUERIES=10000 CHANGES=2000 SEED=1000
+test-interop: build group-test ## Compare exports and SQL with OrientDB, and run the Go and Java examples; needs Java, Maven and Go; SEEDS=500 QUERIES=10000 CHANGES=2000 SEED=1000
 	$(call say,interoperability with OrientDB$(,) Go and Java)
-	@$(PYTEST) tests/compat/interop -n 2 $(if $(LARGE),,-m "not long") $(if $(QUERIES)$(CHANGES),-o faulthandler_timeout=0)
+	@$(PYTEST) tests/compat/interop -n 2 -m "not long" $(if $(QUERIES)$(CHANGES),-o faulthandler_timeout=0)
 
 .PHONY: test-spark
 test-spark: install-tools ## Let Spark read Parquet exports, and run its part of the guide; downloads pyspark, and needs Java
@@ -210,11 +168,6 @@ test-grpcio: install-minio ## Test the client and the server's completion queue 
 		echo "import site; site.addsitedir('$$packages')" >$$(echo $$environment/lib/*/site-packages)/base.pth; \
 		$$environment/bin/python -m pytest $(COMPLETION_QUEUE_TESTS) -m "not long" $(OPTIONS); \
 	done
-
-.PHONY: test-upgrade
-test-upgrade: build group-test ## Upgrade a running cluster, and roll it back; SEED=7
-	$(call say,upgrade: two versions in the same cluster)
-	@SEED=$(SEED) $(BIN)/python -m pytest tests/e2e/promises/test_upgrade.py tests/e2e/cluster/test_upgrades.py
 
 .PHONY: kubernetes
 kubernetes: build group-test deb ## Run the chart on real kubelets, Compose on Docker, and the package under systemd; needs root, mmdebstrap and Go

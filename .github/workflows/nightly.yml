@@ -11,48 +11,48 @@ permissions:
 
 jobs:
   suite:
-    name: make ${{ matrix.target }}
+    name: ${{ matrix.command }}
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     strategy:
       fail-fast: false
       matrix:
-        target:
-          - test-all
-          - kubernetes
-          - test-exhaustive
-          - coverage
-          - test-mutants
-          - test-crashes
-          - test-power-cuts
-          - test-upgrade
-          - test-grpcio
-          - test-simulation SEEDS=10000
-          - test-backup-histories
-          - test-undos
-          - test-slow-networks
-          - test-disk-damage
-          - test-costly-requests MINUTES=10
-          - test-fuzz
-          - test-chaos MINUTES=30
-          - test-chaos MINUTES=15 STANDBY=1
-          - test-chaos MINUTES=15 LEARNER=1
-          - test-interop LARGE=1
-          - package
-          - audit
+        command:
+          - make test-long
+          - make kubernetes
+          - make test-exhaustive
+          - make coverage
+          - make test-power-cuts
+          - make test-grpcio
+          - make test-fuzz
+          - make package
+          - make audit
+          - .venv/bin/python -m tests.robustness mutants
+          - .venv/bin/python -m tests.robustness crashes
+          - .venv/bin/python -m tests.robustness simulation --count 10000
+          - .venv/bin/python -m tests.robustness backup-histories
+          - .venv/bin/python -m tests.robustness undos
+          - .venv/bin/python -m tests.robustness slow-networks
+          - .venv/bin/python -m tests.robustness disk-damage
+          - .venv/bin/python -m tests.robustness costly-requests --minutes 10
+          - .venv/bin/python -m tests.robustness chaos --minutes 30
+          - .venv/bin/python -m tests.robustness chaos --minutes 15 --standby
+          - .venv/bin/python -m tests.robustness chaos --minutes 15 --learner
     steps:
       - uses: actions/checkout@v7
         with:
-          # `make test-upgrade` builds the commit of the last version.
+          # `make test-long` builds the commit of the last release.
           fetch-depth: 0
           persist-credentials: false
       - uses: ./.github/actions/prepare
-      - if: matrix.target == 'kubernetes'
+      - if: matrix.command == 'make kubernetes'
         run: sudo apt-get install --yes mmdebstrap debian-archive-keyring
-      - if: matrix.target == 'audit'
+      - if: matrix.command == 'make audit'
         run: cargo install --locked cargo-deny@0.22.3
+      - if: contains(matrix.command, 'tests.robustness')
+        run: make install-tools
       - name: Prepare for power cuts, which need root
-        if: matrix.target == 'test-power-cuts' || matrix.target == 'test-mutants'
+        if: matrix.command == 'make test-power-cuts' || endsWith(matrix.command, 'mutants')
         run: |
           sudo apt-get install --yes xfsprogs
           make install-tools
@@ -60,7 +60,7 @@ jobs:
       # With `shell: bash`, a pipeline fails if any of its commands does.
       - shell: bash
         timeout-minutes: 170
-        run: ${AS_ROOT:+sudo --preserve-env} make ${{ matrix.target }} 2>&1 | tee /tmp/nightly.log
+        run: ${AS_ROOT:+sudo --preserve-env} ${{ matrix.command }} 2>&1 | tee /tmp/nightly.log
       - name: Collect the logs, also those of the daemons
         if: always()
         run: |
@@ -70,9 +70,9 @@ jobs:
       - if: always()
         uses: actions/upload-artifact@v7
         with:
-          name: logs of ${{ matrix.target }}
+          name: logs-${{ strategy.job-index }}
           path: logs.tar.gz
-      - if: matrix.target == 'coverage'
+      - if: matrix.command == 'make coverage'
         uses: actions/upload-artifact@v7
         with:
           name: coverage

@@ -1,15 +1,16 @@
 """No test is skipped in silence."""
 
+import subprocess
 import sys
 from pathlib import Path
 from unittest import SkipTest
 
 import pytest
 
-from dev.harness.paths import program
+from dev.harness.paths import ROOT, program
 from dev.scripts import install_tools
-from tests.support.guarantees import ALL, CI, QUICK, Proof, find_gaps
-from tests.support.shards import run_shards
+from tests.support.guarantees import CI, LONG, QUICK, Proof, find_gaps
+from tests.support.long_parts import list_parts, run_parts, select_parts
 
 
 @pytest.mark.parametrize(("ci", "outcome"), [("", SkipTest), ("true", FileNotFoundError)])
@@ -34,13 +35,31 @@ def test_failed_installation_fails_only_in_ci(tmp_path: Path, monkeypatch: pytes
         install_tools.main()
 
 
-def test_shards_continue_after_a_failure_and_begin_again_after_success(tmp_path: Path) -> None:
-    runs = tmp_path / "runs"
-    shards = {"bad": ["-c", "exit(1)"], "good": ["-c", f"open({str(runs)!r}, 'a').write('x')"]}
-    assert run_shards(shards, [], tmp_path) == run_shards(shards, [], tmp_path) == ["bad"]
-    shards["bad"] = ["-c", "pass"]
-    assert (run_shards(shards, [], tmp_path), runs.read_text()) == ([], "x")
-    assert (run_shards(shards, [], tmp_path), runs.read_text()) == ([], "xx")
+def test_long_parts_continue_after_a_failure_and_name_it(tmp_path: Path) -> None:
+    parts = {"bad": ["-c", "exit(1)"], "good": ["-c", f"open({str(tmp_path / 'ran')!r}, 'x')"]}
+    assert run_parts(parts) == ["bad"]
+    assert (tmp_path / "ran").exists()
+
+
+def test_long_parts_are_selected_by_name_or_area() -> None:
+    parts = ["backup", "cluster-1", "cluster-2"]
+    assert select_parts(parts, []) == parts
+    assert select_parts(parts, ["cluster"]) == ["cluster-1", "cluster-2"]
+    assert select_parts(parts, ["cluster-2", "backup"]) == ["backup", "cluster-2"]
+    with pytest.raises(LookupError, match="no part `clu`"):
+        select_parts(parts, ["backup", "clu"])
+
+
+@pytest.mark.extended
+def test_long_parts_of_an_area_contain_each_of_its_long_tests_once() -> None:
+    def collect(arguments: list[str]) -> list[str]:
+        output = subprocess.check_output([sys.executable, *arguments, "--collect-only"], cwd=ROOT, text=True)
+        return [line for line in output.splitlines() if "::" in line]
+
+    parts = list_parts()
+    sliced_tests = [test for name in select_parts(parts, ["floods"]) for test in collect(parts[name])]
+    assert sliced_tests
+    assert sliced_tests == collect(["-m", "pytest", "-m", "long", "tests/e2e/floods"])
 
 
 def test_promise_needs_a_quick_scenario_and_a_fault_in_ci() -> None:
@@ -50,7 +69,7 @@ def test_promise_needs_a_quick_scenario_and_a_fault_in_ci() -> None:
     for proofs in (
         [quick],
         [faulty],
-        [quick, faulty._replace(command=ALL)],
+        [quick, faulty._replace(command=LONG)],
         [quick, faulty._replace(path="unit/b.py")],
         [quick, faulty, quick._replace(promise="P99")],
     ):

@@ -24,7 +24,7 @@ The tests of each [promise](../promises.md), with the quickest command that runs
 """
 # All other promises say what holds after a fault or an attack.
 _WITHOUT_FAULT = ("P2", "P6", "P7", "P10", "P18")
-_COMMANDS = QUICK, CI, ALL = "make test", ".ci/run", "make test-all"
+_COMMANDS = QUICK, CI, LONG = "make test", ".ci/run", "make test-long"
 
 
 class Proof(NamedTuple):
@@ -49,7 +49,7 @@ class _Collector:
         is_quick = path.startswith(("unit/", "integration/", "e2e/")) and not item.get_closest_marker("extended")
         command = QUICK if is_quick else CI
         if item.get_closest_marker("long"):
-            command = ALL
+            command = LONG
         for node, mark in item.iter_markers_with_node("promise"):
             name = item.originalname if node is item else ""
             fault = mark.kwargs.get("fault", "")
@@ -76,7 +76,7 @@ def find_gaps(promises: Collection[str], proofs: Collection[Proof]) -> Iterator[
         scenarios = [proof for proof in proofs if proof.promise == promise and proof.path.startswith("e2e/")]
         if not any(proof.command == QUICK for proof in scenarios):
             yield f"{promise} has no scenario in `{QUICK}`: add one to tests/e2e/promises"
-        if promise not in _WITHOUT_FAULT and not any(proof.fault and proof.command != ALL for proof in scenarios):
+        if promise not in _WITHOUT_FAULT and not any(proof.fault and proof.command != LONG for proof in scenarios):
             yield f"{promise} has no scenario with a fault in `{CI}`: add one with `fault=`, and without `long`"
 
 
