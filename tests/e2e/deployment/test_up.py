@@ -22,7 +22,7 @@ from quiesce.errors import DirectoryInUse
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce_cli.context_file import write_contexts
 from quiesce_core.server.certificates import create_authority
-from tests.compat.upgrade.record import ARCHIVES
+from tests.compat.upgrade.old_archives import ARCHIVES
 
 READY_WITHIN_S = 60.0
 

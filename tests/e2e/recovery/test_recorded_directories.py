@@ -1,4 +1,4 @@
-"""Data directories of older versions."""
+"""Data directories of format 4 open. Those of formats 1 to 3 are refused, and move through a snapshot."""
 
 import json
 import re
@@ -11,7 +11,7 @@ from dev.harness.cli import quiesce
 from dev.harness.cluster import Cluster
 from dev.harness.daemon import Daemon
 from quiesce.errors import DataDirectoryTooOld
-from tests.compat.upgrade.record_data_directory import NAMES, get_archive_path
+from tests.compat.upgrade.old_archives import NAMES, get_archive_path
 
 TOO_OLD_ARCHIVE = get_archive_path("0c82c39b")
 

@@ -1,4 +1,4 @@
-"""Snapshots of every recorded version restore for ever. See docs/contributing.md, "Record a version"."""
+"""The repositories of all versions restore for ever. test_recorded_sites.py opens the whole sites of releases."""
 
 import json
 import shutil
@@ -16,8 +16,7 @@ from quiesce_core.repository import open_repository
 from quiesce_node.offline.restore import restore_node
 from quiesce_node.store import keys
 from quiesce_node.store.engine import RECORDS
-from tests.compat.upgrade.record import ARCHIVES, back_up, read_content
-from tests.compat.upgrade.record_continuous import PASSWORD
+from tests.compat.upgrade.old_archives import ARCHIVES, PASSWORD, read_content
 from tests.support.nodes import entries, restored
 
 # The versions before continuous backup. Their `expected.json` has the content by snapshot id.
@@ -29,7 +28,8 @@ def check_policy_and_new_backup(cluster: Cluster) -> None:
     coordinator = f"--coordinator={cluster.coordinator_address}"
     old_id = open_repository(cluster.repository).list_snapshots()[0].snapshot_id
     assert "Drained" in quiesce("snapshots", "show", old_id, coordinator).output
-    snapshot_id = back_up(cluster)
+    with cluster.backups() as backups:
+        snapshot_id = backups.create().wait().snapshot_id
     answer = quiesce("repository", "check", "--snapshot", snapshot_id, coordinator)
     assert answer.code == 0, answer.error
     manifest = open_repository(cluster.repository).read_manifest(snapshot_id)
