@@ -70,6 +70,9 @@ _FIRST_RECORDS = (
     "INSERT INTO Employee SET name = 'ΟΔΥΣΣΕΥΣ', city = 'Ιθάκη', tags = ['vip']",
     "INSERT INTO Offer SET code = 'spring', price = 9.5, day = '2001-03-20'",
     "INSERT INTO Offer SET code = 'spring', price = 9.5, day = '2002-03-20'",
+    # The older record takes the DICTIONARY key back, which a snapshot must store in an owner page.
+    "UPDATE Offer SET code = 'other' WHERE day = '2001-03-20'",
+    "UPDATE Offer SET code = 'spring' WHERE day = '2001-03-20'",
     "INSERT INTO Dropped SET name = 'gone'",
     "CREATE VERTEX City SET name = 'Köln'",
     "CREATE VERTEX City SET name = 'Bonn'",

@@ -141,3 +141,9 @@ def test_any_key_owners_round_trip(owners: list[pages.KeyOwner]) -> None:
     for page in written:
         with pytest.raises(MalformedObject):
             decode_key_owners(page[:-1])
+
+
+def test_owner_page_of_version_1_stays_readable() -> None:
+    """The first recorded sites have no owner page, so these bytes stand in for one."""
+    page = bytes.fromhex("514b4f01  0001 0008 0000000000000002 61  0001 ffff 0000000000000000 62")
+    assert decode_key_owners(page) == [(b"a", (8, 2)), (b"b", None)]
