@@ -48,7 +48,7 @@ IDENTITY_FILE = "identity.json"
 BOOTSTRAP_FILE = "meeting"
 # The identity file's format versions the entire directory, because RocksDB cannot open a store without modifying it.
 # Every later release must open format 4. A higher format needs a migration that is safe against a crash, and that waits
-# until the cluster level rises, so that a rollback stays possible. tests/e2e/recovery/test_recorded_sites.py checks it.
+# until the cluster level rises, so that a rollback stays possible. tests/e2e/promises/test_recorded_sites.py checks it.
 _FORMAT = 4
 # These are refused, because the commands in their Raft logs had other meanings. Never add a format here.
 _OLDER_FORMATS = (1, 2, 3)

@@ -1,4 +1,4 @@
-"""Rolling upgrades from the last version. `make test-upgrade` runs this file."""
+"""Rolling upgrades from the last version. `make test-long PARTS=upgrade` runs this file."""
 
 import json
 import os

@@ -357,8 +357,8 @@ def failover(reader: ProductionReader) -> None:
     "incidents",
     [
         (wrong_data, repository_damaged, node_damaged, node_lost, disk_full),
-        (majority_lost, ransomware),
-        (key_leaked, failover),
+        pytest.param((majority_lost, ransomware), marks=pytest.mark.long),
+        pytest.param((key_leaked, failover), marks=pytest.mark.long),
     ],
     ids=lambda incidents: "-".join(incident.__name__ for incident in incidents),
 )

@@ -1,7 +1,9 @@
 """The promises about getting data back, and about what the status says of it."""
 
+import contextlib
 import json
 from concurrent.futures import ThreadPoolExecutor, wait
+from random import Random
 
 import pytest
 
@@ -11,6 +13,7 @@ from quiesce import Client
 from quiesce.errors import NotAllowed, OutsideRecoveryWindow, UndoConflict
 from quiesce.records.changes import format_statement_id
 from quiesce.text import clock_ms, format_exact_time
+from tests.robustness.graphs.scenario import CheckedDatabase
 from tests.support.e2e.people import contents
 from tests.support.e2e.production import Production, turn_on_in_production, wait_for_site_archive
 
@@ -35,6 +38,13 @@ def test_one_record_is_read_from_a_snapshot_and_recovered(site: Production, appl
     records = contents(application, "orders")
     assert records[wanted.rid][1] == wanted.body
     assert other.rid not in records
+
+
+@pytest.mark.promise("P25")
+def test_concurrent_graph_changes_equal_the_model(site: Production, application: Client, database: str) -> None:
+    with contextlib.closing(CheckedDatabase(site, application.database(database), Random(1))) as graph:
+        for _ in range(5):
+            graph.run_actions()
 
 
 @pytest.mark.promise("P17")

@@ -6,9 +6,12 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.archiving import turn_on
 from dev.harness.cluster import Cluster
+from dev.harness.standby import open_standby, wait_for_standby
 from quiesce import errors
 from quiesce_core.repository import open_repository
+from tests.support.e2e.people import DATABASE, contents, make_database
 from tests.support.e2e.production import DAILY, NAME, POLICY, Production
 from tests.support.e2e.shop import Shop
 from tests.support.e2e.site_data import read_databases, write_and_back_up, write_person
@@ -30,6 +33,28 @@ def test_bucket_and_kit_bring_back_a_new_cluster(production: Production) -> None
         assert read_databases(client) == expected
     production.run("policies", "update", POLICY, "--resume")
     write_and_back_up(production, 103)
+
+
+@pytest.mark.promise("P21", fault="the primary is killed")
+def test_standby_has_the_records_of_its_primary_and_takes_over(tmp_path: Path) -> None:
+    with Cluster(tmp_path / "primary", size=1) as primary, primary.client() as client:
+        make_database(client, 20)
+        turn_on(primary)
+        with open_standby(tmp_path / "standby", str(primary.repository), size=1) as standby:
+            client.database(DATABASE).command("UPDATE Person SET name = 'changed' WHERE number < 10")
+            expected = contents(client)
+            wait_for_standby(primary, standby)
+            with standby.client() as standby_client:
+                assert contents(standby_client) == expected
+                with pytest.raises(errors.ReadOnlyCluster):
+                    standby_client.database(DATABASE).command("DELETE FROM Person WHERE number = 1")
+
+            primary.kill()
+            Shop(standby).run("standby", "promote", "--force", "--yes")
+
+            with standby.client() as standby_client:
+                assert contents(standby_client) == expected
+                assert standby_client.database(DATABASE).command("DELETE FROM Person WHERE number = 1").count == 1
 
 
 @pytest.mark.promise("P9")

@@ -1,7 +1,8 @@
 """Graphs stay consistent (P25), and the standby that has followed their changes can take over (P21).
 
 Both promises need two sites, which take longer to start than to check, so they share one scenario.
-`tests/robustness/graphs` generates the changes; set SEED to get different ones.
+`tests/robustness/graphs` generates the changes; set SEED to get different ones. `make test` has a short scenario for
+each of them, in test_data.py and test_disasters.py.
 """
 
 import os
@@ -14,7 +15,7 @@ import pytest
 from dev.harness.standby import wait_for_standby
 from dev.harness.waiting import until
 from quiesce.errors import ReadOnlyCluster
-from tests.robustness.graphs.scenario import run_sample, run_scenario
+from tests.robustness.graphs.scenario import run_scenario
 from tests.support.e2e.production import POLICY, Production, open_empty_site, wait_for_site_archive
 from tests.support.e2e.second_site import open_second_site
 from tests.support.e2e.site_data import create_token, read_databases, write_person
@@ -22,18 +23,10 @@ from tests.support.e2e.site_data import create_token, read_databases, write_pers
 
 @pytest.fixture
 def production(tmp_path: Path) -> Iterator[Production]:
-    # These scenarios kill the leader.
+    # The scenario kills the leader.
     with open_empty_site(tmp_path, stable_leader=False) as site:
         site.create()
         yield site
-
-
-@pytest.mark.promise("P25", fault="a node is killed")
-@pytest.mark.promise("P21", fault="the first site is lost, and its bucket hangs")
-def test_graph_stays_whole_and_the_standby_takes_over(production: Production, tmp_path: Path) -> None:
-    with open_second_site(production, tmp_path / "second") as standby:
-        run_sample(production, seed=1)
-        check_failover(production, standby)
 
 
 @pytest.mark.timeout(900)
@@ -50,7 +43,6 @@ def test_graph_changes_equal_the_model_and_the_standby_takes_over(
     with open_second_site(production, tmp_path / "second") as standby:
         run_scenario(production, standby, int(os.environ.get("SEED") or round_count), round_count)
         check_failover(production, standby)
-        check_backups_resume(production, standby)
 
 
 def check_failover(production: Production, standby: Production) -> None:
@@ -70,9 +62,6 @@ def check_failover(production: Production, standby: Production) -> None:
         production.s3.send_signal(signal.SIGSTOP)
         assert f"quiesce policies update {POLICY} --resume" in standby.run("standby", "promote", "--force", "--yes")
         write_person(client, 101)
-
-
-def check_backups_resume(production: Production, standby: Production) -> None:
     production.s3.kill()
     standby.run("policies", "update", POLICY, "--repository", "offsite", "--no-copies", "--yes")
     standby.run("policies", "update", POLICY, "--resume")

@@ -248,15 +248,6 @@ def _list_contents(records: Mapping[RID, Record]) -> dict[RID, tuple[int, bytes]
     return {rid: (record.version, record.body) for rid, record in records.items()}
 
 
-def run_sample(site: Production, seed: int) -> None:
-    """Run concurrent actions in one database, with an undo and a killed node."""
-    with site.connect_application() as client:
-        database = CheckedDatabase(site, client.database(DATABASES[0]), Random(seed))
-        with contextlib.closing(database):
-            database.undo()
-            database.kill_node()
-
-
 def run_scenario(site: Production, standby: Production, seed: int, round_count: int) -> None:
     """Run rounds that each have two undos, two kills, and a backup that is compared with a restore and the standby."""
     print(f"seed {seed}")

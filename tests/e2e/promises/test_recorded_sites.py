@@ -202,6 +202,7 @@ def check_contexts(site: Site, version: str) -> None:
     assert after == before
 
 
+@pytest.mark.extended
 @pytest.mark.promise("P33", fault="a release's daemons were killed, and its certificates have expired")
 @pytest.mark.parametrize("version", VERSIONS)
 def test_site_starts_from_its_directories(version: str, tmp_path: Path) -> None:
@@ -232,6 +233,7 @@ def test_site_starts_from_its_directories(version: str, tmp_path: Path) -> None:
     assert not list(tmp_path.glob("data-*/damaged*"))
 
 
+@pytest.mark.extended
 @pytest.mark.promise("P33", fault="only a release's kit and repositories are left, and its authority has expired")
 @pytest.mark.parametrize("version", VERSIONS)
 def test_site_is_rebuilt_from_its_kit_and_repositories(version: str, tmp_path: Path) -> None:
@@ -265,6 +267,7 @@ def test_site_is_rebuilt_from_its_kit_and_repositories(version: str, tmp_path: P
                 check_new_backup(site, coordinator, expected)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("version", VERSIONS)
 def test_repositories_have_no_unreadable_object_and_open_with_each_key(version: str, tmp_path: Path) -> None:
     site, _ = unpack_site(version, tmp_path)
@@ -291,6 +294,7 @@ def restore_and_check(site: Site, recorded: Expected, *source: object) -> None:
         check_data(client, recorded)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("version", "point_name"), EARLIER_POINTS)
 def test_recovery_point_restores_with_the_kit(version: str, point_name: str, tmp_path: Path) -> None:
     site, expected = unpack_site(version, tmp_path)
@@ -300,6 +304,7 @@ def test_recovery_point_restores_with_the_kit(version: str, point_name: str, tmp
     )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("file_name", "point_name"), [("plain", "snapshot"), ("encrypted", "snapshot with deltas")])
 @pytest.mark.parametrize("version", VERSIONS)
 def test_snapshot_file_restores(version: str, file_name: str, point_name: str, tmp_path: Path) -> None:
@@ -308,6 +313,7 @@ def test_snapshot_file_restores(version: str, file_name: str, point_name: str, t
     restore_and_check(site, expected["points"][point_name]["data"], site.safe / f"{file_name}.snapshot", *options)
 
 
+@pytest.mark.promise("P33")
 @pytest.mark.parametrize("version", VERSIONS)
 def test_up_starts_its_directory(version: str, tmp_path: Path) -> None:
     site, expected = unpack_site(version, tmp_path)
