@@ -10,15 +10,18 @@ from quiesce_core.base.durable_files import write_user_file
 from quiesce_core.base.unknown_fields.codec import TolerantCodec
 
 
-def write_contexts(contexts: Contexts) -> None:
+def write_contexts(contexts: Contexts, *, replaced_name: str = "") -> None:
     """Replace the file atomically and durably. Only the user can read it, because it contains tokens.
 
-    The fields that a later version has added are kept, in the file and in each context that still exists.
+    The fields that a later version has added are kept, in the file and in each context that still exists. The context
+    `replaced_name` loses them, because it now names another cluster, which must not get the old one's credentials.
 
     Raises:
         FileUnusable: the file cannot be written, or the existing file is invalid or has another format.
     """
-    document = TolerantCodec(Contexts).encode(contexts, read_contexts_file().document)
+    stored = read_contexts_file().document
+    stored.get("contexts", {}).pop(replaced_name, None)
+    document = TolerantCodec(Contexts).encode(contexts, stored)
     content = msgspec.json.format(msgspec.json.encode(document), indent=2) + b"\n"
     write_user_file(get_contexts_path(), content, secret=True, replace=True)
 

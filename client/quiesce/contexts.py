@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -24,6 +25,8 @@ if TYPE_CHECKING:
 CONTEXTS_FORMAT = 1
 # Format 1 has two forms of `verify_host`: the field, and this prefix of `ca`, which version 0.7.0 writes.
 _VERIFY_HOST_PREFIX = "verify-host:"
+# An unknown field with such a name asks for protection, so it must not be ignored.
+_TLS_FIELD = re.compile(r"ca[\W_]?(file|path|cert)|cert|verify|tls|ssl", re.IGNORECASE)
 
 
 class ClusterContext(msgspec.Struct, frozen=True):
@@ -157,8 +160,12 @@ def _check_unknown_fields(document: dict[str, Any]) -> None:
     _check_spelling(document, Contexts, "the file")
     for name, fields in document.get("contexts", {}).items():
         _check_spelling(fields, ClusterContext, f"context `{name}`")
-        # Every version writes `ca`, even if it is empty. So a person wrote this context, and may mean `ca`.
         unknown_names = [field for field in fields if field not in ClusterContext.__struct_fields__]
+        if tls_names := [field for field in unknown_names if _TLS_FIELD.match(field)]:
+            raise ValueError(
+                f"context `{name}` has the unknown field `{tls_names[0]}`. TLS is set by `ca` and `verify_host`"
+            )
+        # Every version writes `ca`, even if it is empty. So a person wrote this context, and may mean `ca`.
         if unknown_names and "ca" not in fields:
             raise ValueError(
                 f"context `{name}` has the unknown field `{unknown_names[0]}`, but no field `ca`. Set `ca` to the path "

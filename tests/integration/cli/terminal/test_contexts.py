@@ -358,13 +358,24 @@ def test_file_of_another_format_is_refused_and_left_unchanged(
         ({"ca": "", "Ca": "ca.crt"}, "`Ca`. Its correct spelling is `ca`"),
         ({"ca": "", "verify-host": True}, "`verify-host`. Its correct spelling is `verify_host`"),
         ({"ca": "", "verifyHost": True}, "`verifyHost`. Its correct spelling is `verify_host`"),
-        ({"ca_file": "ca.crt"}, "`ca_file`, but no field `ca`"),
+        ({"authority": "ca.crt"}, "`authority`, but no field `ca`"),
+        ({"ca": "", "ca_file": "ca.crt"}, "`ca_file`. TLS is set by"),
+        ({"ca": "ca.crt", "verify_hostname": True}, "`verify_hostname`. TLS is set by"),
     ],
 )
 def test_misspelled_field_does_not_disable_tls(file: Path, fields: dict[str, Any], said: str, token: str) -> None:
     write_document(file, {"contexts": {"prod": {"cluster": "p:1", "coordinator": "p:3", "token": token, **fields}}})
     with pytest.raises(FileUnusable, match=f"context `prod` has the unknown field {said}"):
         resolve_credentials("p:1")
+
+
+def test_context_for_another_cluster_does_not_inherit_unknown_fields(file: Path) -> None:
+    stored = {"cluster": "127.0.0.1:1", "coordinator": "127.0.0.1:3", "ca": "", "refresh_token": "secret"}
+    write_document(file, {"contexts": {"replaced": stored, "kept": stored}})
+    addresses = ["--cluster=127.0.0.2:1", "--coordinator=127.0.0.2:3"]
+    assert main.run(["context", "add", "replaced", *addresses, "--insecure"]) == 0
+    contexts = json.loads(file.read_text())["contexts"]
+    assert [name for name in contexts if "refresh_token" in contexts[name]] == ["kept"]
 
 
 def test_token_is_never_sent_without_tls_even_if_a_mistake_is_not_recognized(file: Path) -> None:

@@ -105,6 +105,9 @@ def add_context(
         )
 
     token = previous.token if previous and _may_keep_token(previous, context) else ""
+    has_other_servers = previous is not None and not (
+        _may_keep_token(previous, context) or previous.has_hosts(f"{cluster},{coordinator}")
+    )
     credentials = Credentials(ca=context.ca, token=token, insecure=insecure, verify_host=context.verify_host)
     uses_ca_key = False
     if previous and previous.uses_ca_key and previous.ca == str(ca):
@@ -122,7 +125,7 @@ def add_context(
         context, cluster_id=cluster_id, token=token, uses_ca_key=uses_ca_key
     )
     contexts.current = contexts.current or name
-    write_contexts(contexts)
+    write_contexts(contexts, replaced_name=name if has_other_servers else "")
 
     text = f"Context `{name}` {verb}."
     if contexts.current == name:
