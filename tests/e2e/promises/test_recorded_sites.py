@@ -21,7 +21,7 @@ from dev.harness.daemon import Daemon
 from dev.harness.waiting import until
 from quiesce import Client, ConstraintViolated, Coordinator, DuplicateKey, NotAllowed, NotAuthenticated
 from quiesce.contexts import read_contexts
-from quiesce.errors import LogInFailed
+from quiesce.errors import FileUnusable, LogInFailed
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.key_files import KeyFile, read_kit
 from quiesce_core.repository.repository import Repository
@@ -169,6 +169,15 @@ def check_new_backup(site: Site, coordinator: Coordinator, expected: Expected) -
     assert_preserved(pins, {snapshot["id"]: snapshot["pinned"] for snapshot in recorded if snapshot["pinned"]})
 
 
+def move_kit_and_repositories(lost: Site, directory: Path) -> Site:
+    """Return an empty site with what has survived the lost one."""
+    site = Site(directory, reserve_loopback_subnet())
+    site.safe.mkdir(parents=True)
+    for source, target in ((lost.kit, site.kit), (lost.repository, site.repository), (lost.offsite, site.offsite)):
+        source.rename(target)
+    return site
+
+
 def replace_expired_certificates(site: Site) -> None:
     """Follow "Replace the certificate authority" in docs/guide/security.md."""
     daemons = [(node, f"node-{node}") for node in NODE_IDS]
@@ -239,10 +248,7 @@ def test_site_starts_from_its_directories(version: str, tmp_path: Path) -> None:
 def test_site_is_rebuilt_from_its_kit_and_repositories(version: str, tmp_path: Path) -> None:
     """Follows docs/runbooks/site-lost.md. Restored policies are paused, so retention has not deleted anything yet."""
     lost, expected = unpack_site(version, tmp_path / "lost")
-    site = Site(tmp_path / "new", reserve_loopback_subnet())
-    site.safe.mkdir(parents=True)
-    for source, target in ((lost.kit, site.kit), (lost.repository, site.repository), (lost.offsite, site.offsite)):
-        source.rename(target)
+    site = move_kit_and_repositories(lost, tmp_path / "new")
     policy_file = lost.policy_file.rename(tmp_path / lost.policy_file.name)
     shutil.rmtree(lost.root)
 
@@ -265,6 +271,16 @@ def test_site_is_rebuilt_from_its_kit_and_repositories(version: str, tmp_path: P
                 assert_preserved(site_client.read_snapshots(coordinator), expected["snapshots"])
                 assert_preserved(site_client.read_restore_points(coordinator), expected["restore_points"])
                 check_new_backup(site, coordinator, expected)
+
+
+@pytest.mark.extended
+def test_standby_is_not_created_from_a_kit_whose_authority_has_expired(tmp_path: Path) -> None:
+    lost, _ = unpack_site(VERSIONS[-1], tmp_path / "lost")
+    site = move_kit_and_repositories(lost, tmp_path / "new")
+    options = (f"--from-kit={site.kit}", "--standby", *site.init_options)
+    answer = quiesce("init", *options, directory=site.root, environment=site.environment)
+    assert answer.failure is FileUnusable
+    assert "the primary would not trust a new one" in answer.error
 
 
 @pytest.mark.extended

@@ -345,7 +345,7 @@ def init_cluster(
             create_authority(authority)
             kit_authority = read_authority(authority)
         else:
-            kit_authority = _recover_authority(prepared, own_kit, authority)
+            kit_authority = _recover_authority(prepared, own_kit, authority, standby=standby)
             if standby:
                 mark_standby_authority(authority)
         new_kit = RecoveryKit(
@@ -608,7 +608,9 @@ def _format_unusable_repository(entry: KitRepository, error: QuiesceError, direc
     return " ".join(sentences)
 
 
-def _recover_authority(prepared: PreparedRepositories, kit: RecoveryKit, authority: Path) -> KitAuthority:
+def _recover_authority(
+    prepared: PreparedRepositories, kit: RecoveryKit, authority: Path, *, standby: bool
+) -> KitAuthority:
     """Restore the kit's certificate authority, and return the authority for the new kit.
 
     Create a new authority if the kit has none, if it lacks the key, or if the authority was rotated or has expired.
@@ -635,6 +637,12 @@ def _recover_authority(prepared: PreparedRepositories, kit: RecoveryKit, authori
         # The status then reports an outdated kit for as long as the daemons trust the temporary authority.
         return kit.authority
     elif is_authority_expired(kit.authority.certificates.encode()):
+        if standby:
+            raise FileUnusable(
+                file="The recovery kit",
+                detail="its certificate authority has expired, and the primary would not trust a new one. "
+                "Run `quiesce repository kit write` on the primary, and use that kit",
+            )
         reason = "The certificate authority of this kit has expired."
     else:
         write_authority(kit.authority, authority)
@@ -723,7 +731,7 @@ def _write_admin_context(name: str, authority: Path, plan: ClusterPlan, token: s
         uses_ca_key=not token,
     )
     contexts.current = name
-    write_contexts(contexts)
+    write_contexts(contexts, replaced_name=name)
     if previous is None or (previous.cluster, previous.ca) == (plan.node_addresses, str(authority / AUTHORITY)):
         return []
     warning = (
