@@ -29,7 +29,7 @@ def test_one_history_equals_the_model() -> None:
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.extended
+@pytest.mark.long
 @pytest.mark.promise("P20", fault="the undo of a migration is killed between its steps")
 def test_undone_migrations_equal_the_model() -> None:
     counts = sum((run_migration(InProcess(), seed) for seed in range(30)), Counter[str]())

@@ -73,6 +73,7 @@ def test_statement_id_of_another_database_does_not_move_the_point(cluster: Clust
     refused(quiesce("restore", *direct, "--data", str(tmp_path / "restored")), AmbiguousStatement, "--at")
 
 
+@pytest.mark.long
 def test_write_is_archived_or_refused(cluster: Cluster) -> None:
     field = IndexField(name="tags", key_type="STRING", by=IndexField.BY_ITEM)
     indexes = (IndexDefinition(name=f"i{n}", type="DICTIONARY", class_name="Tagged", fields=[field]) for n in range(40))

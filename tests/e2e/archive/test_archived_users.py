@@ -86,6 +86,7 @@ def source(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Source]:
             yield Source(cluster, tokens, WatchToken(snapshot.cluster_id, ChangePosition(snapshot.log_position.index)))
 
 
+@pytest.mark.long
 def test_restore_at_end_has_the_last_users_passwords_and_revocations(source: Source, tmp_path: Path) -> None:
     authority = Path(os.environ["QUIESCE_CA"])
     options = {"repository": str(source.cluster.repository)}

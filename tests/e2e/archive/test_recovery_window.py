@@ -78,6 +78,7 @@ def find_change_file(repository: Path, tag: str) -> Path:
     return repository / timeline.archive.format_name(number)
 
 
+@pytest.mark.long
 @pytest.mark.promise("P17", fault="all clocks jump")
 def test_jump_of_all_clocks_gives_no_wrong_state_and_deletes_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -180,6 +181,7 @@ def test_trial_restore_is_named_and_never_chosen_silently(tmp_path: Path) -> Non
     )
 
 
+@pytest.mark.long
 @pytest.mark.promise("P17", "P19", fault="a change file is lost")
 def test_lost_file_of_a_summarized_group_raises_an_alarm_and_starts_a_snapshot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -209,6 +211,7 @@ def test_lost_file_of_a_summarized_group_raises_an_alarm_and_starts_a_snapshot(
         shop.wait_for_conditions()
 
 
+@pytest.mark.long
 @pytest.mark.promise("P19", fault="objects are lost or damaged in both copies")
 def test_copy_repairs_itself_and_damage_affects_only_dependent_restores(tmp_path: Path) -> None:
     first = tmp_path / "repository"
@@ -261,6 +264,7 @@ def test_copy_repairs_itself_and_damage_affects_only_dependent_restores(tmp_path
     )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("coordinator_survives", [pytest.param(False, marks=pytest.mark.long), True])
 @pytest.mark.promise("P17", fault="all disks are rolled back")
 def test_rolled_back_disks_stop_backups_until_the_loss_is_accepted(tmp_path: Path, coordinator_survives: bool) -> None:

@@ -68,6 +68,7 @@ def write_until(client: Client, counter: RID, stop: threading.Event) -> None:
             continue
 
 
+@pytest.mark.long
 def test_scan_then_watch_loses_nothing_under_drains_and_kills(tmp_path: Path) -> None:
     stop_writing = threading.Event()
     stop_following = threading.Event()

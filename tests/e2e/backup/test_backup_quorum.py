@@ -41,6 +41,7 @@ def test_writes_continue_with_one_node_drained_and_another_dead(cluster: Cluster
     assert len(contents(people)) == 20
 
 
+@pytest.mark.long
 @pytest.mark.promise("P4", fault="an operator drains nodes during a backup, and switches its replica off")
 def test_backup_and_maintenance_do_not_disturb_each_other(cluster: Cluster, people: Client) -> None:
     first, second = cluster.followers()

@@ -121,6 +121,7 @@ def test_backup_continues_on_a_voter_when_the_backup_replica_is_killed(cluster: 
     assert "no backup replica could be used: node 4 does not answer" in ask_coordinator(cluster, "backup").output
 
 
+@pytest.mark.long
 @pytest.mark.promise("P5", fault="a byte changes in the store of the backup replica")
 def test_damaged_backup_replica_gives_no_snapshot_and_repairs_itself(cluster: Cluster) -> None:
     with cluster.client() as client:

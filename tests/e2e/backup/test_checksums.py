@@ -51,6 +51,7 @@ def add_people(client: Client, first: int, count: int) -> None:
     )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("bug", [forget_stamps, pytest.param(reuse_changed_pages, marks=pytest.mark.long)])
 @pytest.mark.promise("P5", fault="a bug in the nodes")
 def test_backup_is_correct_despite_bug_in_stamps_or_base(tmp_path: Path, bug: Callable[[], None]) -> None:
@@ -83,6 +84,7 @@ def test_snapshot_with_missing_page_is_not_published(tmp_path: Path) -> None:
         cluster.wait_until_serving()
 
 
+@pytest.mark.long
 @pytest.mark.promise("P1", "P5", fault="the data directory is rolled back")
 def test_rolled_back_directory_gives_correct_snapshot(tmp_path: Path) -> None:
     with cluster_with(tmp_path, size=1) as cluster:

@@ -102,6 +102,7 @@ def site(running_site: ClusterWithRepository) -> ClusterWithRepository:
     return running_site
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_lease_expired", [False, True])
 @pytest.mark.promise("P23", fault="the coordinator dies during an upload")
 def test_backup_keeps_its_packs_after_the_death_of_its_coordinator(

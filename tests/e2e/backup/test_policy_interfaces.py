@@ -188,6 +188,7 @@ def test_every_setting_has_generated_values() -> None:
     assert VALUES.keys() == SETTING_PATHS.keys()
 
 
+@pytest.mark.long
 def test_all_interfaces_agree_and_each_accepted_policy_gives_a_valid_request(cluster: Cluster, tmp_path: Path) -> None:
     generator = random.Random(86)
     accepted_count = 0

@@ -49,6 +49,7 @@ def wait_for_snapshots(repositories: list[Path], snapshot_ids: set[str]) -> None
     until(is_pruned, 60, f"both sites keep exactly {snapshot_ids}")
 
 
+@pytest.mark.long
 @pytest.mark.promise("P30", fault="76 % of the records are deleted, and then the database is dropped")
 @pytest.mark.parametrize(
     "options",

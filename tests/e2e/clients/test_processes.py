@@ -195,6 +195,7 @@ def test_calls_and_timeouts_survive_a_faked_clock(cluster: Cluster, name: str) -
     assert (code, output) == (0, ""), output
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("version", "count"),
     [

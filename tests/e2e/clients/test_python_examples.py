@@ -58,6 +58,7 @@ def test_loading_graph_from_csv_files_is_repeatable(environment: dict[str, str])
         ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("optimization", ["", "2"], ids=["default", "without-docstrings"])
 def test_process_pool_delivers_results_and_errors(environment: dict[str, str], optimization: str) -> None:
     output = run_example("process_pool.py", environment | {"PYTHONOPTIMIZE": optimization})
@@ -125,6 +126,7 @@ def buy_tea(port: int, stop: threading.Event) -> int:
     return sales
 
 
+@pytest.mark.long
 def test_web_service_answers_during_a_backup_and_the_death_of_the_leader(
     cluster: Cluster, environment: dict[str, str], tmp_path: Path
 ) -> None:

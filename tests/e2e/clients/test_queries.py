@@ -116,6 +116,7 @@ def test_sum_is_constant_during_concurrent_transfers(cluster: Cluster) -> None:
         accounts.join(20)
 
 
+@pytest.mark.long
 async def test_abandoned_query_leaves_no_view_open(cluster: Cluster) -> None:
     async with AsyncClient(cluster.addresses) as client:
         bank = client.database("bank")

@@ -150,6 +150,7 @@ def find_connected_node(cluster: Cluster, laptop: Laptop) -> int:
     return next(node for node, address in cluster.members.items() if address == laptop.tunnel.chosen_targets[-1])
 
 
+@pytest.mark.long
 @pytest.mark.promise("P28", fault="the client has no route to any node, during a backup and a change of leader")
 @pytest.mark.parametrize("is_balanced", [False, True], ids=["forwarded port", "load balancer"])
 def test_client_guide_and_grpcurl_work_during_a_backup_and_after_a_change_of_leader(

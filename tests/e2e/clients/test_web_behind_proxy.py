@@ -114,6 +114,7 @@ def sites(shop: Cluster, browser: Browser, tmp_path: Path) -> Iterator[SiteFacto
         yield SiteFactory(shop, browser, tmp_path, cleanup)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("locations", "scheme", "path"),
     [
@@ -149,6 +150,7 @@ def test_page_and_interface_work(sites: SiteFactory, locations: str, scheme: str
         assert json.load(response)["result"] == [{"n": 7}]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("public_url", ["", "https://other.corp.test/quiesce/"])
 def test_login_with_missing_or_wrong_setting_names_it(sites: SiteFactory, public_url: str) -> None:
     site = sites.start(REMOVES_PREFIX.replace("; }", "; proxy_set_header Host 127.0.0.1; }"), public_url)

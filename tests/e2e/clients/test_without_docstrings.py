@@ -21,6 +21,7 @@ def test_errors_have_their_messages() -> None:
     assert output.decode().splitlines() == [str(error) for error in errors]
 
 
+@pytest.mark.long
 def test_cluster_runs_sql_and_takes_a_backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONOPTIMIZE", "2")
     # The launcher has imported the modules with their docstrings.

@@ -82,6 +82,7 @@ def elect_leader_without_last_writes(cluster: Cluster, *, is_noticed: bool = Fal
     cluster.wait_until_serving(90)
 
 
+@pytest.mark.long
 def test_state_transfer_does_not_overwrite_the_lost_writes(cluster: Cluster) -> None:
     elect_leader_without_last_writes(cluster)
     with cluster.client() as client:
@@ -97,6 +98,7 @@ def test_state_transfer_does_not_overwrite_the_lost_writes(cluster: Cluster) -> 
     assert cluster.wait_until_lost(1) is WritesLost
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_noticed", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_node_with_lost_writes_stops_and_keeps_them(cluster: Cluster, is_noticed: bool) -> None:
     elect_leader_without_last_writes(cluster, is_noticed=is_noticed)

@@ -33,6 +33,7 @@ def shim(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return library
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("fault", "verdict"), [pytest.param("delay", "is slow", marks=pytest.mark.long), ("hang", "is not responding")]
 )
@@ -69,6 +70,7 @@ def test_leader_with_slow_disk_is_named_and_avoided(
         check_all(writers, contents(client))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("rule", "flushes", "named"),
     [

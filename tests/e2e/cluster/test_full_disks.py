@@ -138,6 +138,7 @@ def test_writes_resume_after_disks_fill_singly_and_together(cluster: Cluster, pe
         check_all(writers, contents(people))
 
 
+@pytest.mark.long
 def test_node_exits_on_externally_filled_disk_and_resumes_with_free_space(cluster: Cluster, people: Client) -> None:
     writers = hammer(people, 3)
     advanced(writers)

@@ -66,7 +66,7 @@ def keep_writing(cluster: LinkedCluster) -> Iterator[None]:
             writer.join()
 
 
-@pytest.mark.extended
+@pytest.mark.long
 @pytest.mark.promise("P27", fault="a follower's link is slower than the clients' writes")
 def test_slow_follower_is_named_with_both_rates_and_is_not_backed_up(
     cluster: LinkedCluster, client: Client, rid: RID

@@ -61,6 +61,7 @@ def test_lost_disk_is_replaced_twice_under_writes(tmp_path: Path) -> None:
         check_all(writers, contents(client))
 
 
+@pytest.mark.long
 def test_replacement_survives_kills_and_keeps_the_old_data(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path)
     others = [cluster.nodes[1], cluster.nodes[2]]

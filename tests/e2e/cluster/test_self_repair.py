@@ -73,6 +73,7 @@ def delete_tables(cluster: Cluster, node: int) -> None:
         table.unlink()
 
 
+@pytest.mark.long
 def test_tie_repairs_nothing_until_the_third_replica_decides(cluster: Cluster, client: Client) -> None:
     expected = contents(client)
     cluster.nodes[3].stop()
@@ -90,6 +91,7 @@ def test_tie_repairs_nothing_until_the_third_replica_decides(cluster: Cluster, c
     assert list(DataDirectory(cluster.data(3)).damaged_store.glob("*/*.sst")), "the old store is kept"
 
 
+@pytest.mark.long
 def test_node_without_a_store_keeps_the_quorum_and_remembers_its_damage(cluster: Cluster, client: Client) -> None:
     cluster.nodes[2].stop()
     cluster.nodes[3].stop()
@@ -118,6 +120,7 @@ def test_node_without_a_store_keeps_the_quorum_and_remembers_its_damage(cluster:
     check_all(writers, contents(client))
 
 
+@pytest.mark.long
 def test_last_healthy_store_is_still_archived_and_backed_up(cluster: Cluster, client: Client) -> None:
     turn_on(cluster)
     client.admin.transfer_leadership(1)

@@ -197,6 +197,7 @@ def make_leader(client: Client, node: int) -> None:
     until(is_leader, 60, f"node {node} leads")
 
 
+@pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.promise("P27", fault="the leader changes three times while a node receives the store")
 @pytest.mark.parametrize(
@@ -265,7 +266,7 @@ def test_transfer_restarts_after_its_sender_is_killed(tmp_path: Path, sender_ret
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.extended
+@pytest.mark.long
 @pytest.mark.promise("P27", fault="the sender of a state transfer is killed, and the quorum needs the receiver")
 def test_receiver_does_not_wait_for_a_dead_sender_while_the_quorum_needs_it(tmp_path: Path) -> None:
     options = {"checkpoint-rate": f"{RATE}B", "log-retention": "1MiB", "log-format": "json"}
@@ -387,6 +388,7 @@ def wait_until_only_node_1_is_repaired(cluster: Cluster, client: Client) -> None
         assert (list(status.repair.repairs), status.scrub.damage) == ([], "")
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.promise("P24", fault="a table of the leader is damaged, and a follower needs a copy of the store")
 @pytest.mark.parametrize("event", ["replacement", pytest.param("absence", marks=pytest.mark.long)])

@@ -95,6 +95,7 @@ def assert_node_is_correct(client: Client, node: int, expected: object) -> None:
     assert all(contents(client) == expected for _ in range(6))
 
 
+@pytest.mark.long
 def test_lost_node_is_replaced_only_after_the_tie_is_resolved(cluster: Cluster, client: Client) -> None:
     expected = contents(client)
     assert run_nodes_command(cluster, "resolve-tie", "1").failure is NotTied
@@ -211,6 +212,7 @@ def test_leader_that_knows_of_a_damaged_index_does_not_send_its_store(cluster: C
     assert_node_is_correct(client, 3, expected)
 
 
+@pytest.mark.long
 @pytest.mark.promise("P5")
 def test_copy_of_a_wrong_leader_outvotes_nobody(cluster: Cluster, client: Client) -> None:
     expected = contents(client)

@@ -38,6 +38,7 @@ def enter_ipv6_machine(directory: Path) -> Iterator[list[str]]:
         yield ["nsenter", f"--target={holder.pid}", "--net", "--mount", "--wd", "env", f"XDG_CONFIG_HOME={directory}"]
 
 
+@pytest.mark.long
 def test_cluster_works_with_names_that_have_only_ipv6_addresses(tmp_path: Path) -> None:
     with without_test_certificate(), enter_ipv6_machine(tmp_path) as machine, contextlib.ExitStack() as daemons:
 

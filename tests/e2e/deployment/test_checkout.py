@@ -50,6 +50,7 @@ def requested_names(monkeypatch: pytest.MonkeyPatch) -> Iterator[set[str]]:
         yield names
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "command",
     [

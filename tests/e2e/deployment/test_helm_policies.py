@@ -110,6 +110,7 @@ def wait_for_log(pod: Daemon, text: str) -> None:
     assert pod.running, pod.tail()
 
 
+@pytest.mark.long
 def test_installation_backs_up_and_upgrades_change_the_policy(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, size=1, repositories=["offsite"])
     nightly = NIGHTLY | {"copy_to": ["offsite"]}
@@ -147,6 +148,7 @@ def test_installation_backs_up_and_upgrades_change_the_policy(tmp_path: Path) ->
         assert release.read_policy("orders")["spec"]["schedule"]["cron"] == "@yearly"
 
 
+@pytest.mark.long
 def test_policies_wait_for_restore_and_promotion_without_blocking_helm(tmp_path: Path) -> None:
     primary = Cluster(tmp_path / "primary", size=1)
     shared_repository = {"repository": str(primary.repository)}

@@ -52,6 +52,7 @@ def write_and_back_up(cluster: Cluster, database: str) -> None:
     cluster.check_alive()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("redirection", [">/dev/full 2>&1", "<&- >&- 2>&-"], ids=["full", "closed"])
 def test_daemons_work_and_count_lines_if_no_line_can_be_written(tmp_path: Path, redirection: str) -> None:
     cluster = Cluster(tmp_path, size=1, metrics=True)

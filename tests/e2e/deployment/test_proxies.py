@@ -203,6 +203,7 @@ def fetch_issuers(cluster: Cluster) -> set[str]:
     return {x509.load_pem_x509_certificate(pem.encode()).issuer.rfc4514_string() for pem in certificates}
 
 
+@pytest.mark.long
 @pytest.mark.promise("P28")
 def test_company_runs_backs_up_and_restores_a_cluster(
     company: Company, cluster: Cluster, access: CompanyAccess, nginx: Nginx, tmp_path: Path
@@ -303,6 +304,7 @@ def test_certificate_of_the_proxy_grants_no_rights(company: Company, cluster: Cl
         coordinator.backups.list()
 
 
+@pytest.mark.long
 @pytest.mark.promise("P28")
 def test_commands_work_through_a_proxy(proxy: str, access: CompanyAccess, tmp_path: Path) -> None:
     nodes = json.loads(access.run("nodes", "--output", "json"))["nodes"]
@@ -346,6 +348,7 @@ def test_calls_are_spread_with_and_without_a_routing_key(access: CompanyAccess, 
     assert {status.node_id for status in statuses} == set(cluster.members)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("proxy")
 def test_concurrent_transactions_do_not_block_their_own_reads(access: CompanyAccess) -> None:
     # This exceeds both a proxy's default limit of calls on one connection, and the number of views on one node.
@@ -356,6 +359,7 @@ def test_concurrent_transactions_do_not_block_their_own_reads(access: CompanyAcc
             assert len(list(transaction.query("SELECT FROM Person WHERE number = 1"))) == 1
 
 
+@pytest.mark.long
 @pytest.mark.promise("P2", "P28")
 @pytest.mark.usefixtures("proxy")
 def test_transaction_continues_while_its_node_is_backed_up(access: CompanyAccess, cluster: Cluster) -> None:
@@ -415,6 +419,7 @@ def test_restart_of_a_node_is_not_blamed_on_the_proxy(access: CompanyAccess, clu
         assert causes == {ViewUnreachable}
 
 
+@pytest.mark.long
 @pytest.mark.promise("P28", fault="a node behind the proxy is killed during writes and watches")
 @pytest.mark.usefixtures("proxy")
 def test_writes_and_watches_continue_on_another_node(access: CompanyAccess, cluster: Cluster) -> None:

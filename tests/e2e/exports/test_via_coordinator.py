@@ -71,6 +71,7 @@ async def exported(cluster: Cluster, database: str, path: Path) -> dict[str, obj
         return await coordinator.orientdb_files.export_file(database, path)
 
 
+@pytest.mark.long
 def test_import_and_export_without_shared_file_system(cluster: Cluster, tmp_path: Path) -> None:
     answer = imported(cluster, WORLD, "world", "--include-class=Airport")
     assert answer.code == 0, answer.error

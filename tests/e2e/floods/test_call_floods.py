@@ -160,6 +160,7 @@ def measure_usage(node: Daemon, block_count_file: Path) -> Usage:
     return Usage(resident_bytes, int(block_count_file.read_text()), count_files(node))
 
 
+@pytest.mark.long
 @pytest.mark.timeout(120 + SOAK_CALLS // 500)
 async def test_cancelled_expired_and_reset_calls_leak_nothing(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, size=1, metrics=True, node_options=_SMALL_CACHES)
@@ -203,6 +204,7 @@ async def test_cancelled_expired_and_reset_calls_leak_nothing(tmp_path: Path) ->
 
 
 # With the default timeout, the other tests of a busy machine could cause an election by themselves.
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("node_options", "flood_s"),
     [({"election-timeout": "2s"}, 5), pytest.param({}, 30, marks=pytest.mark.long)],

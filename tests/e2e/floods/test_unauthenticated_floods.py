@@ -268,7 +268,7 @@ class FloodedCluster:
 
 
 @pytest.mark.promise("P22", fault="oversized headers, unread responses and forged tokens")
-@pytest.mark.extended
+@pytest.mark.long
 @pytest.mark.timeout(300)
 async def test_brief_floods_harm_neither_the_leader_nor_real_callers(tmp_path: Path) -> None:
     with Cluster(tmp_path, metrics=True) as cluster:

@@ -4,6 +4,8 @@ import time
 from collections import Counter
 from pathlib import Path
 
+import pytest
+
 from dev.harness.cluster import Cluster
 from tests.support.e2e.metrics import scrape
 
@@ -18,6 +20,7 @@ def count_calls(cluster: Cluster) -> Counter[str]:
     return sum(map(Counter, counts), Counter[str]())
 
 
+@pytest.mark.long
 def test_calls_of_an_idle_minute(tmp_path: Path) -> None:
     with Cluster(tmp_path, metrics=True) as cluster:
         with cluster.backups() as backups:

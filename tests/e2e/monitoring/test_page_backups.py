@@ -159,6 +159,7 @@ def get_reads_cell(page: Page, node_id: int) -> Locator:
     return traffic.get_by_role("row", name=f"Node {node_id}").get_by_role("cell").nth(1)
 
 
+@pytest.mark.long
 def test_double_click_on_back_up_now_makes_one_audited_snapshot(cluster: Cluster, page: Page) -> None:
     earlier_jobs = list_backups(cluster)
     starts: list[str] = []
@@ -188,6 +189,7 @@ def test_double_click_on_back_up_now_makes_one_audited_snapshot(cluster: Cluster
     expect(page.get_by_role("rowheader", name=job.snapshot_id)).to_be_visible()
 
 
+@pytest.mark.long
 def test_back_up_now_takes_a_label_and_a_policy(cluster: Cluster, page: Page) -> None:
     log_in(page)
     page.get_by_label("Label").fill("latest")
@@ -211,6 +213,7 @@ def test_back_up_now_takes_a_label_and_a_policy(cluster: Cluster, page: Page) ->
     expect(page.get_by_role("columnheader", name="After the next backup")).to_be_in_viewport(ratio=1)
 
 
+@pytest.mark.long
 def test_page_shows_progress_and_drain_and_cancels_the_backup(cluster: Cluster, page: Page) -> None:
     """The README's picture shows the same: one node serves nothing, and the others serve reads and writes."""
     with read_and_write_load(cluster), cluster.client() as client:
@@ -286,6 +289,7 @@ def test_page_shows_why_the_coordinator_refuses_a_backup(cluster: Cluster, page:
         expect(page.locator(".headline").get_by_role("alert")).to_contain_text(refusal.message().replace("`", ""))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("user", ["monitor", "limited"])
 def test_user_without_the_right_has_no_buttons_and_is_refused(
     cluster: Cluster, address: str, page: Page, user: str
@@ -333,6 +337,7 @@ def test_forged_requests_neither_start_nor_cancel_a_backup(cluster: Cluster, add
         check_refusals(f"cancel-backup/{job.id}")
 
 
+@pytest.mark.long
 def test_cross_site_form_cannot_start_a_backup_without_authentication(
     browser: Browser, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
@@ -356,6 +361,7 @@ def test_cross_site_form_cannot_start_a_backup_without_authentication(
         assert len(list_backups(cluster)) == 1
 
 
+@pytest.mark.long
 def test_label_names_a_snapshot_in_the_address_of_a_view(cluster: Cluster, address: str, page: Page) -> None:
     with cluster.client() as client, cluster.backups() as backups:
         client.users.create("analyst", password=PASSWORD, roles=["monitor", "reader"])

@@ -28,6 +28,7 @@ _LIST_CUT_ELEMENTS = """[...document.querySelectorAll("html, .scroll, .command c
   .filter((element) => element.scrollWidth > element.clientWidth).map((element) => element.innerText)"""
 
 
+@pytest.mark.long
 @pytest.mark.timeout(400)
 def test_page_shows_the_history_and_cuts_nothing_off(tmp_path: Path) -> None:
     with without_test_certificate(), open_shop(tmp_path) as shop, contextlib.ExitStack() as stack:

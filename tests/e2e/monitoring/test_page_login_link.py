@@ -113,11 +113,12 @@ def fetch_first_condition_kinds(tmp_path: Path, environment: dict[str, str], coo
     return {condition.kind for condition in report.conditions}
 
 
+@pytest.mark.long
 def test_up_waits_until_the_coordinator_has_its_lease(tmp_path: Path, environment: dict[str, str]) -> None:
     assert fetch_first_condition_kinds(tmp_path, environment, DELAY_LEASE) == {"no-policy"}
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_up_keeps_running_if_the_coordinator_never_gets_its_lease(tmp_path: Path, environment: dict[str, str]) -> None:
     assert "no-coordinator" in fetch_first_condition_kinds(tmp_path, environment, WITHHOLD_LEASE)
 

@@ -160,6 +160,7 @@ def test_salvage_survives_kill_and_rejects_live_cluster(tmp_path: Path, daemons:
         assert people_of(client) == set(range(200))
 
 
+@pytest.mark.long
 @pytest.mark.timeout(120)
 def test_rolled_back_directory_is_detected_and_excluded(tmp_path: Path) -> None:
     """Simulate restoring a virtual machine snapshot: the node loses log entries that it had acknowledged."""

@@ -87,6 +87,7 @@ def test_lost_site_recovers_with_three_commands(production: Production) -> None:
     check_recovered_cluster(production, 4, 5, 6)
 
 
+@pytest.mark.long
 @pytest.mark.timeout(400)
 def test_restore_points_can_be_listed_before_the_restore(production: Production) -> None:
     turn_on_in_production(production)
@@ -99,6 +100,7 @@ def test_restore_points_can_be_listed_before_the_restore(production: Production)
     production.run("restore", "before-migration")
 
 
+@pytest.mark.long
 @pytest.mark.timeout(400)
 @pytest.mark.promise("P15", fault="the site and its first bucket are lost")
 def test_lost_site_recovers_from_copy(production: Production) -> None:

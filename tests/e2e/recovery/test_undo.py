@@ -32,6 +32,7 @@ def find_last_statement(site: Production, *filters: str) -> Any:
     return site.run_json(*HISTORY, *filters)["statements"][-1]
 
 
+@pytest.mark.long
 @pytest.mark.promise("P20")
 def test_history_and_undo_respect_rights_and_are_audited(production: Production) -> None:
     turn_on_in_production(production)

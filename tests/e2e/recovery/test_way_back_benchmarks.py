@@ -11,6 +11,7 @@ from dev.harness.paths import ROOT
 pytestmark = pytest.mark.timeout(600)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "case",
     [

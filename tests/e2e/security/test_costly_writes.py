@@ -88,6 +88,7 @@ def test_expectations_on_a_large_record_harm_no_other_user(bystanders: Bystander
         until(lambda: results["BatchTooLarge"] >= 3, 120, "the flood has begun")
 
 
+@pytest.mark.long
 @pytest.mark.promise("P22", fault="a flood of costly writes")
 def test_flood_of_costly_writes_harms_no_other_user(bystanders: Bystanders, flooder: Client) -> None:
     document = {"@class": "Tagged", "tags": [str(number) for number in range(100_000)]}

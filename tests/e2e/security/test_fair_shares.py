@@ -130,6 +130,7 @@ def test_unauthenticated_health_watches_harm_no_other_user(
             assert answer.code == 0, answer.error
 
 
+@pytest.mark.long
 @pytest.mark.promise("P22", fault="four readers leak views")
 def test_leaked_views_harm_no_other_user(cluster: Cluster, bystanders: Bystanders, held: contextlib.ExitStack) -> None:
     """One reader cannot take all view slots, so three more readers take the rest."""

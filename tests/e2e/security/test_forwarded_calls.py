@@ -155,6 +155,7 @@ def list_results(answer: Answer, path: str) -> list[str]:
     return [part.error.reason or OK for part in parts]
 
 
+@pytest.mark.long
 @pytest.mark.promise("P28", fault="every method is called through a follower, by users with too few rights")
 def test_forwarded_call_has_the_rights_and_the_audit_entry_of_a_direct_one(cluster: Cluster) -> None:
     leader = cluster.members[cluster.leader()]

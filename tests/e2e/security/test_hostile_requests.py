@@ -288,6 +288,7 @@ def run_attack(attack: Attack, methods: dict[str, list[str]], begun: Event) -> N
     asyncio.run(run())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "attack",
     [*ATTACKS, *(pytest.param(attack, marks=pytest.mark.long) for attack in LONG_ATTACKS)],

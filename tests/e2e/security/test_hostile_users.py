@@ -43,6 +43,7 @@ def declare(client: Client, class_name: str, regexps: list[str]) -> None:
     client.raw.alter_schema("attacked", changes)
 
 
+@pytest.mark.long
 @pytest.mark.promise("P13", fault="costly patterns and requests")
 def test_costly_patterns_and_uncountable_requests_harm_no_other_user(cluster: Cluster, bystanders: Bystanders) -> None:
     token = bystanders.create_user("attacker", ["developer"], database="attacked")

@@ -79,6 +79,7 @@ def suspend_node(cluster: Cluster) -> Iterator[None]:
         cluster.nodes[1].resume()
 
 
+@pytest.mark.long
 def test_one_client_writes_through_two_switchovers(primary: Cluster, standby: Cluster, tmp_path: Path) -> None:
     class RebuiltSite(Cluster):
         def assign_address(self, node: int) -> str:

@@ -86,6 +86,7 @@ def test_time_after_a_switchover_never_means_the_old_primary(tmp_path: Path) -> 
         assert "2 records" in old.run(*restore, "--at", "end")
 
 
+@pytest.mark.long
 def test_reading_split_brain_writes_requires_source_cluster(tmp_path: Path) -> None:
     """The standby follows a copy, and cannot reach the first repository."""
     copy = str(tmp_path / "copy")

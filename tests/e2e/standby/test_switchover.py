@@ -116,6 +116,7 @@ def test_two_switchovers_under_load_lose_nothing(primary: Cluster, standby: Clus
             check_all(writers, contents(client))
 
 
+@pytest.mark.long
 @pytest.mark.promise("P21", fault="the coordinator is killed at each step of a switchover")
 def test_switchover_can_be_retried_after_a_crash_at_each_step(primary: Cluster, standby: Cluster) -> None:
     """cloudnative-pg/cloudnative-pg#11074."""
@@ -160,6 +161,7 @@ def test_lagging_standby_is_not_promoted_and_cancel_restores_writes(primary: Clu
     assert "was not demoted at" in read_refusal(standby, "standby", "promote", "--after", mistyped)
 
 
+@pytest.mark.long
 def test_unreadable_repository_prevents_promotion(primary: Cluster, standby: Cluster, tmp_path: Path) -> None:
     """wal-g/wal-g#1126. The operator insists, and the old primary is fenced when the repository is back."""
     wait_for_standby(primary, standby)
@@ -195,6 +197,7 @@ def test_unreadable_repository_prevents_promotion(primary: Cluster, standby: Clu
             assert contents(follower) == contents(new)
 
 
+@pytest.mark.long
 def test_standby_needs_no_right_to_write_before_its_promotion(tmp_path: Path) -> None:
     with (
         running_s3(tmp_path / "s3") as s3,

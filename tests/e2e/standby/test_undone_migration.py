@@ -58,6 +58,7 @@ def follow_watch(client: Client, after: str | None, last_statement_id: int, ids:
     raise AssertionError
 
 
+@pytest.mark.long
 @pytest.mark.promise("P20", "P21")
 def test_standby_watch_archive_and_next_snapshot_follow_an_undone_migration(primary: Cluster, standby: Cluster) -> None:
     shop = Shop(primary)

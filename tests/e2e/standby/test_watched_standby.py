@@ -123,6 +123,7 @@ def test_dead_standby_is_an_alarm_and_switchover_waits_for_the_copy(
     first_site.run("repository", "check", str(offsite))
 
 
+@pytest.mark.long
 def test_old_primary_never_says_to_stop_its_successor(primary: Cluster, standby: Cluster) -> None:
     assert "no standby is declared" in Shop(primary).try_run("standby", "demote", "--yes").error
     Shop(primary).run("databases", "create", "writable")

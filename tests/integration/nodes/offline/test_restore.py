@@ -402,6 +402,7 @@ def test_load_from_many_increments_in_many_packs(tmp_path: Path, monkeypatch: py
     assert verify_snapshot(open_repository(tmp_path), "s99").totals.records == len(store.records)
 
 
+@pytest.mark.long
 def test_changed_byte_is_found_and_named_unless_the_restore_does_not_need_it(tmp_path: Path) -> None:
     """Verification catches the flips that a restore ignores: in a pack's ends, or in bits that do not alter content."""
     manifest = take_snapshot_with_delta(build_sample_store(pages=1, per_page=3), tmp_path, "s1")

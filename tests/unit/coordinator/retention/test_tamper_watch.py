@@ -198,7 +198,7 @@ async def test_forged_snapshot_that_is_the_newest_replaces_the_one_of_its_own_da
     assert await site.list_new_incidents() == []
 
 
-@pytest.mark.extended
+@pytest.mark.long
 async def test_production_policy_that_simply_runs_is_not_reported(site: WatchedRetention) -> None:
     retention = RetentionRules(daily=14, monthly=12)
     await site.change_policy(retention=retention, continuous_ms=7 * DAY_MS, copy_to=["offsite"])
