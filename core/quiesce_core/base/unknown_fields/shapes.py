@@ -9,7 +9,7 @@ A hidden part is stripped and put back as a whole.
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
@@ -152,8 +152,8 @@ class _List(JsonShape):
     def merge(self, stored: Any, read: Any, updated: Any) -> Any:
         if stored is None or updated is None:
             return updated
-        visible = []
-        hidden = []
+        visible: list[Any] = []
+        hidden: list[Any] = []
         for entry in stored:
             (hidden if self.entry.is_hidden(entry) else visible).append(entry)
 
@@ -205,7 +205,7 @@ def build_shape(type_: inspect.Type, annotations: Mapping[str, Any] | None = Non
         case inspect.CollectionType():
             shape = _build_list_shape(type_, annotations.get(_KEY_PATHS, ()))
         case inspect.CustomType() if issubclass(type_.cls, Message):
-            shape = _build_message_shape(type_.cls.DESCRIPTOR)
+            shape = _build_message_shape(cast(Descriptor, type_.cls.DESCRIPTOR))
     return shape
 
 
