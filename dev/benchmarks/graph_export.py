@@ -72,7 +72,7 @@ def texts(records: int) -> Iterator[str]:
 def _opened(path: Path) -> IO[bytes]:
     if path.suffix != ".gz":
         return path.open("wb")
-    return cast("IO[bytes]", igzip.IGzipFile(path, "wb", compresslevel=1))  # type: ignore[no-untyped-call]
+    return cast("IO[bytes]", igzip.IGzipFile(path, "wb", compresslevel=1))
 
 
 def write(path: Path, records: int) -> None:

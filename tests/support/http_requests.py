@@ -121,7 +121,7 @@ JSON_VALUES = st.recursive(
 def _build_objects(**fields: st.SearchStrategy[str]) -> st.SearchStrategy[str]:
     """Return objects that mostly have the given fields with fitting values, so that they pass the first checks."""
     pairs = [
-        st.tuples(st.just(name), st.integers(0, 7).flatmap(lambda n, fit=fit: JSON_VALUES if n == 7 else fit))  # type: ignore[misc]
+        st.tuples(st.just(name), st.integers(0, 7).flatmap(lambda n, fit=fit: JSON_VALUES if n == 7 else fit))
         for name, fit in fields.items()
     ]
     others = st.lists(st.tuples(FIELD_NAMES, JSON_VALUES), max_size=2)

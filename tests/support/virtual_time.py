@@ -67,7 +67,7 @@ class JumpingLoop(asyncio.SelectorEventLoop):
         """Let time pass in which nothing runs, as in a suspended process."""
         self._jumping.seconds += seconds
 
-    def run_in_executor(self, executor: Executor | None, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:  # type: ignore[override]
+    def run_in_executor(self, executor: Executor | None, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
         future = super().run_in_executor(executor, func, *args)
         self._jumping.in_threads.add(future)
         future.add_done_callback(self._jumping.in_threads.discard)

@@ -157,7 +157,7 @@ def _inline_variables(statement: Any) -> Any:
     expressions: dict[Any, Any] = {}
     for let in statement.lets:
         expressions[Field(let.name)] = replace_subexpressions(let.expression, expressions.get)
-    return replace_subexpressions(statement, expressions.get) if expressions else statement  # type: ignore[arg-type]
+    return replace_subexpressions(statement, expressions.get) if expressions else statement
 
 
 def _walk(node: Any) -> Iterator[Any]:

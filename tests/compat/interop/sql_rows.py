@@ -47,7 +47,7 @@ def run_on_quiesce(statement: Statement, session: ConsoleSession) -> Outcome:
     """Carry out a statement; of queries return the rows, of changes the count, of a changed schema nothing."""
     if isinstance(statement, Select):
         return [format_row(row) for row in session.client.database(session.database_name).query(statement)]
-    result = session.client.database(session.database_name).command(statement)  # type: ignore[arg-type]
+    result = session.client.database(session.database_name).command(statement)
     return [] if isinstance(statement, get_args(SchemaStatement)) else result.count
 
 

@@ -48,7 +48,7 @@ def compare(engine: OrientDbEngine, world: str, session: ConsoleSession) -> list
             found = normalize_order(found)
         if isinstance(statement, Select) and not statement.order_by:
             # Without ORDER BY, the row order is undefined.
-            expected, found = sorted(expected), sorted(found)  # type: ignore[arg-type]
+            expected, found = sorted(expected), sorted(found)
         if expected != found:
             outcomes = f"  engine: {_short(expected)}\n  here:   {_short(found)}"
             differences.append(f"line {piece.line}: {piece.text}\n{outcomes}")

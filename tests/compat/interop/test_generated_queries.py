@@ -57,7 +57,7 @@ MAX_EXCUSED_SHARE = 0.15 if QUERY_COUNT <= QUERIES_PER_SEED else 0.1
 def run_or_refuse(text: str, run_select: Callable[[Select], Iterable[SqlRow | Row]]) -> list[str] | None:
     """Return the rows that Quiesce produces for a query, or None if it refuses the query."""
     try:
-        return [format_row(row) for row in run_select(parse_statement(text))]  # type: ignore[arg-type]
+        return [format_row(row) for row in run_select(parse_statement(text))]
     except REFUSALS:
         return None
 

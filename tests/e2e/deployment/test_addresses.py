@@ -78,7 +78,7 @@ def test_cluster_works_with_names_that_have_only_ipv6_addresses(tmp_path: Path) 
         start("coordinator", "--config", shop / "db1/coordinator.toml", "--advertise", "[::1]:7100", *spool)
         start("web", "--listen", "db1:2480", "--insecure", "--name", "db1")
         for url in ("http://[::1]:9101/readyz", "http://db2:9102/readyz", "http://db1:2480/"):
-            until(lambda url=url: responds(url), 60, url, every_s=0.5)  # type: ignore[misc]
+            until(lambda url=url: responds(url), 60, url, every_s=0.5)
         run("backup")
         run("drill")
         doctor = run_through(machine, "doctor", "--config", shop / "db1/coordinator.toml", "--output", "json")

@@ -62,13 +62,13 @@ def numbers_in(survivor: Survivor) -> set[int]:
         with store.open_view() as view:
             for cluster in view.list_class_clusters(DATABASE, "Person"):
                 for batch in scan_cluster(view, DATABASE, cluster):
-                    found.update(int(_NUMBER.search(record.body)[1]) for record in batch)  # type: ignore[index]
+                    found.update(int(_NUMBER.search(record.body)[1]) for record in batch)
         store.close()
     return found
 
 
 def people_of(client: Client) -> set[int]:
-    return {int(_NUMBER.search(body)[1]) for _, body in contents(client).values()}  # type: ignore[index]
+    return {int(_NUMBER.search(body)[1]) for _, body in contents(client).values()}
 
 
 @pytest.mark.timeout(240)

@@ -60,7 +60,7 @@ async def test_burst_is_throttled_and_stalled_node_is_not_ready(
         burst = [people.write(operations) for operations in [[expect(rid)] * 2, small] * 10]
         results = await asyncio.gather(*burst, return_exceptions=True)
         assert all(isinstance(result, BatchTooLarge) for result in results[::2])
-        assert sorted(result[0].rid.position for result in results[1::2]) == list(range(1, 11))  # type: ignore[index]
+        assert sorted(result[0].rid.position for result in results[1::2]) == list(range(1, 11))
         samples = [sample for metric in node.collect_metrics() for sample in metric.samples]
         assert any(sample.labels.get("code") == "RESOURCE_EXHAUSTED" for sample in samples)
         assert any(sample.name == "quiesce_apply_seconds_total" and sample.value for sample in samples)

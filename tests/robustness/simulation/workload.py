@@ -224,8 +224,8 @@ class Workload:
         amount = self._rng.randint(1, 50)
         note = self._fresh()
         operations = [
-            schema.update(source, version, "Account", balance=fields["balance"] - amount, note=note),  # type: ignore[operator]
-            schema.update(target, other_version, "Account", balance=other["balance"] + amount, note=note),  # type: ignore[operator]
+            schema.update(source, version, "Account", balance=fields["balance"] - amount, note=note),
+            schema.update(target, other_version, "Account", balance=other["balance"] + amount, note=note),
         ]
         self._write(client, operations)
 

@@ -76,7 +76,7 @@ class ArchivedSite(BackedUpDatabase):
         command.clock_lead_ms = 0
         command.clock_jumped = False
 
-    def run(self, action: str | Callable[[], object]) -> int:  # type: ignore[override]
+    def run(self, action: str | Callable[[], object]) -> int:
         """Run a statement or a function. Return the id of its first statement, or 0 if nothing has changed."""
         before = self.position
         self.sql(action) if isinstance(action, str) else action()

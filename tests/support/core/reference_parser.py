@@ -39,7 +39,7 @@ def assert_same_as_reference(path: Path, text: str, chunk_bytes: int = 1 << 20) 
     ]
     for ours, theirs in zip(records, expected, strict=True):
         version = theirs.get("@version")
-        assert ours.version == (int(version.text) if version else 1)  # type: ignore[attr-defined]
+        assert ours.version == (int(version.text) if version else 1)
         found = ours.body if ours.kind == BLOB else ReferenceParser(ours.body.decode()).parse_value()
         assert found == extract_body(theirs)
         if ours.kind != BLOB:

@@ -115,7 +115,7 @@ class BackedUpDatabase(SqlDatabase):
         **selection: Any,
     ) -> PartReport:
         """Recover classes and records. `continues`: the last run was the same, and has not finished."""
-        request = RecoverRequest(database=NAME, dry_run=dry_run, selection=selection)  # type: ignore[arg-type]
+        request = RecoverRequest(database=NAME, dry_run=dry_run, selection=selection)
         request.allow_steps = allow_steps
         request.on_conflict = OnConflict.Value(f"ON_CONFLICT_{on_conflict.upper()}")
         request.selection.classes.extend(part for part in parts if not isinstance(part, RID))

@@ -25,7 +25,7 @@ Bodies = dict[tuple[str, int, int], bytes]
 def read_live_records(store: MemoryStore) -> Bodies:
     """Return the records of a store by database, record cluster and position."""
     names = {database.id: database.name for database in store.definitions}
-    return {(names[database], *place): body for (database, *place), (_, _, body) in store.records.items()}  # type: ignore[misc]
+    return {(names[database], *place): body for (database, *place), (_, _, body) in store.records.items()}
 
 
 def read_snapshot_records(repository: Repository, snapshot_id: str) -> Bodies:

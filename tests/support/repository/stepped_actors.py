@@ -101,19 +101,19 @@ class _SteppedStore:
         self._do(f"replace {name}", lambda: self._store.replace(name, data))
 
     def get(self, name: str, limit: int = MAX_SEALED_BYTES) -> bytes:
-        return self._do(f"get {name}", lambda: self._store.get(name, limit))  # type: ignore[return-value]
+        return self._do(f"get {name}", lambda: self._store.get(name, limit))
 
     def get_range(self, name: str, offset: int, length: int) -> bytes:
-        return self._do(f"get {name}", lambda: self._store.get_range(name, offset, length))  # type: ignore[return-value]
+        return self._do(f"get {name}", lambda: self._store.get_range(name, offset, length))
 
     def get_size(self, name: str) -> int:
-        return self._do(f"size {name}", lambda: self._store.get_size(name))  # type: ignore[return-value]
+        return self._do(f"size {name}", lambda: self._store.get_size(name))
 
     def list_objects(self, prefix: str) -> Iterator[ObjectInfo]:
-        return iter(self._do(f"list {prefix}", lambda: list(self._store.list_objects(prefix))))  # type: ignore[call-overload,no-any-return]
+        return iter(self._do(f"list {prefix}", lambda: list(self._store.list_objects(prefix))))
 
     def list_folders(self, prefix: str) -> list[str]:
-        return self._do(f"folders {prefix}", lambda: self._store.list_folders(prefix))  # type: ignore[return-value]
+        return self._do(f"folders {prefix}", lambda: self._store.list_folders(prefix))
 
     def list_archived_objects(self, prefix: str) -> set[str]:
         return set()

@@ -40,7 +40,7 @@ async def test_upload_is_complete_after_a_standby_has_refused_it(tmp_path: Path)
     class StandbyThenLeader(recoveries_pb2_grpc.RecoveriesServicer):
         has_refused = False
 
-        async def Upload(self, _: object, context: Any) -> None:  # type: ignore[override]  # noqa: N802
+        async def Upload(self, _: object, context: Any) -> None:  # noqa: N802
             await context.read()
             if not self.has_refused:
                 self.has_refused = True
@@ -53,7 +53,7 @@ async def test_upload_is_complete_after_a_standby_has_refused_it(tmp_path: Path)
     path = tmp_path / "file"
     server = RpcServer("127.0.0.1:0")
     path.write_bytes(b"the content")
-    recoveries_pb2_grpc.add_RecoveriesServicer_to_server(StandbyThenLeader(), server.grpc)  # type: ignore[abstract]
+    recoveries_pb2_grpc.add_RecoveriesServicer_to_server(StandbyThenLeader(), server.grpc)
     address = f"127.0.0.1:{await server.start([])}"
     try:
         async with asyncio.timeout(60), AsyncCoordinator(address) as coordinator:
@@ -68,14 +68,14 @@ async def test_job_is_followed_while_its_coordinator_cannot_use_the_cluster() ->
     failures = [EarlierWriteOpen(seconds=5, detail="no answer"), NoLeader(), OutcomeUnknown(detail="late")]
 
     class Interrupted(jobs_pb2_grpc.JobsServicer):
-        async def Watch(self, _: object, context: Any) -> None:  # type: ignore[override]  # noqa: N802
+        async def Watch(self, _: object, context: Any) -> None:  # noqa: N802
             state = JOB_STATE_RUNNING if failures else JOB_STATE_SUCCEEDED
             await context.write(JobProgress(job=Job(id="job", state=state)))
             if failures:
                 raise failures.pop()
 
     server = RpcServer("127.0.0.1:0")
-    jobs_pb2_grpc.add_JobsServicer_to_server(Interrupted(), server.grpc)  # type: ignore[abstract]
+    jobs_pb2_grpc.add_JobsServicer_to_server(Interrupted(), server.grpc)
     try:
         async with AsyncCoordinator(f"127.0.0.1:{await server.start([])}") as coordinator:
             states = [progress.proto.job.state async for progress in coordinator.backups.watch("job")]

@@ -69,7 +69,7 @@ async def clusters(tmp_path: Path) -> AsyncIterator[list[TlsCluster]]:
     started = []
     servers = []
     for name in ("east", "west"):
-        cluster, directory = TlsCluster(name, create_authority(tmp_path / name)), tmp_path / name / "node"  # type: ignore[abstract]
+        cluster, directory = TlsCluster(name, create_authority(tmp_path / name)), tmp_path / name / "node"
         issue_certificate(tmp_path / name, "node", directory, days=1)
         key_pair = (directory / "tls.key").read_bytes(), (directory / "tls.crt").read_bytes()
         server = grpc.aio.server()

@@ -144,12 +144,12 @@ async def test_refusal_after_coordinator_failover_is_not_reported_as_not_applied
 @pytest.mark.parametrize("addresses", ["127.0.0.1:{port}", "127.0.0.1:{port},localhost:{port}"])
 async def test_started_job_is_not_reported_as_not_applied_when_all_coordinators_are_lost(addresses: str) -> None:
     class Starting(backups_pb2_grpc.BackupsServicer):
-        async def Create(self, _request: Any, context: Any) -> None:  # type: ignore[override]  # noqa: N802
+        async def Create(self, _request: Any, context: Any) -> None:  # noqa: N802
             await context.write(JobProgress(job_id="backup-1", job=Job(id="backup-1", state=JOB_STATE_RUNNING)))
             await asyncio.Event().wait()
 
     server = RpcServer("127.0.0.1:0")
-    backups_pb2_grpc.add_BackupsServicer_to_server(Starting(), server.grpc)  # type: ignore[abstract]
+    backups_pb2_grpc.add_BackupsServicer_to_server(Starting(), server.grpc)
     port = await server.start([])
     async with AsyncCoordinator(addresses.format(port=port), timeout=2) as coordinator:
         backup = await coordinator.backups.create()

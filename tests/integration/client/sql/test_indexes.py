@@ -212,7 +212,7 @@ def test_the_ranges_of_one_request_step_over_deleted_entries_once(
 
     ranges = [build_prefix_range(encode_key([KeyField("INTEGER")], [a])) for a in range(1, 39)]
     with database.open_view() as view:
-        monkeypatch.setattr("quiesce_node.store.view.Cursor", lambda rows: Cursor(RecordingIterator(rows)))  # type: ignore[arg-type]
+        monkeypatch.setattr("quiesce_node.store.view.Cursor", lambda rows: Cursor(RecordingIterator(rows)))
         (page,) = view.read_ranges("T.a", ranges, descending=order == "DESC")
     assert [rid.position for _, rid in page.entries] == sorted([1, 38], reverse=order == "DESC")
     assert sum(name.startswith("seek") for name in calls) == 1

@@ -117,7 +117,7 @@ async def test_a_publication_that_comes_late_is_refused(tmp_path: Path, monkeypa
     assert (await wait_for_job_end(two, running.job.id)).state == JOB_STATE_SUCCEEDED
     [before] = await two.snapshots.get(repository).list_snapshots()
     with pytest.raises(errors.LeaseLost):
-        await one.snapshots.get(repository).publish_draft(*late[0])  # type: ignore[arg-type]
+        await one.snapshots.get(repository).publish_draft(*late[0])
     assert await two.snapshots.get(repository).list_snapshots() == [before]
     await two.stop()
 

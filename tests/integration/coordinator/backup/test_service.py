@@ -170,7 +170,7 @@ async def test_client_disconnect_does_not_end_job(
     cluster.worker_may_end.clear()
     stream = (await client.create()).watch()
     job_id = (await anext(stream)).job_id
-    await stream.aclose()  # type: ignore[attr-defined]
+    await stream.aclose()
     await async_until(lambda: "take_snapshot" in cluster.calls)
     cluster.worker_may_end.set()
     assert (await collect(client.watch(job_id)))[-1].job.state == jobs_pb2.JOB_STATE_SUCCEEDED
@@ -723,7 +723,7 @@ async def test_feed_keeps_nothing_for_a_departed_subscriber() -> None:
     feed.publish({1})
     following = feed.subscribe()
     assert await anext(following) == {1}
-    await following.aclose()  # type: ignore[attr-defined]
+    await following.aclose()
     feed.publish(item := {2})
     reference = weakref.ref(item)
     feed.publish(item := {3})

@@ -33,7 +33,7 @@ async def test_each_snapshot_gets_one_heartbeat_although_another_receiver_hangs(
             for number in (2, 3, 4):
                 heartbeats.report_snapshot("nightly", "s1")
                 heartbeats.report_snapshot("hourly", f"s{number}")
-                await async_until(lambda count=number: len(receiver.heartbeats) >= count)  # type: ignore[misc]
+                await async_until(lambda count=number: len(receiver.heartbeats) >= count)
         assert receiver.heartbeats == ["/push/a?status=up", "/b", "/b", "/b"]
 
 

@@ -50,7 +50,7 @@ async def update_from_spec(
 
 def make_policy_spec(name: str = "hourly", **fields: object) -> policies_pb2.PolicySpec:
     retry_pause_ms = fields.pop("retry_pause_ms", 0)
-    schedule = policies_pb2.Schedule(every_ms=HOUR, retry_pause_ms=retry_pause_ms, **fields)  # type: ignore[arg-type]
+    schedule = policies_pb2.Schedule(every_ms=HOUR, retry_pause_ms=retry_pause_ms, **fields)
     return policies_pb2.PolicySpec(name=name, schedule=schedule)
 
 

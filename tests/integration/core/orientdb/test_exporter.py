@@ -486,7 +486,7 @@ def test_flags_match_console_options() -> None:
     assert (both.engine, both.level, list_enabled_sections(both)) == (ENGINES["2.2"], 7, [])
     for wrong in ({"only": "record"}, {"without": " "}):
         with pytest.raises(InvalidOption):
-            build_export_options(**wrong)  # type: ignore[arg-type]
+            build_export_options(**wrong)
     with pytest.raises(ValueError, match=r"2\.2, 3\.0, 3\.1, 3\.2"):
         parse_engine_version("1.7")
 

@@ -348,7 +348,7 @@ def test_since_refuses_without_an_unbroken_archive_and_recommends_recover(site: 
 
 def test_what_cannot_be_reverted_is_refused_before_any_change(site: ArchivedSite) -> None:
     def alter(**change: object) -> Command:
-        return entries.command(alter_schema=AlterSchemaRequest(database=NAME, changes=[SchemaChange(**change)]))  # type: ignore[arg-type]
+        return entries.command(alter_schema=AlterSchemaRequest(database=NAME, changes=[SchemaChange(**change)]))
 
     def apply(*commands: Command) -> int:
         return site.run(lambda: site.replica.apply_ok(*commands))

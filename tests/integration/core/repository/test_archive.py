@@ -174,7 +174,7 @@ def test_search_results_do_not_depend_on_summaries(
         repository.objects.replace(archive_format.format_summary_name(CLUSTER, 1), b"damaged")
 
     def list_last_indexes(limit: int = 99, **selection: object) -> list[int]:
-        statements = list_statements(read_timeline(archive), StatementFilter(**selection), limit)  # type: ignore[arg-type]
+        statements = list_statements(read_timeline(archive), StatementFilter(**selection), limit)
         return [statement.last.log_index for statement in statements]
 
     assert list_last_indexes() == [index for index in range(40, 1, -1) if index not in (9, 18, 27)]

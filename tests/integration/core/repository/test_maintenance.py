@@ -138,7 +138,7 @@ def test_a_copy_that_fails_leaves_no_snapshot_and_can_be_repeated(
         puts[0] += name.startswith("packs/")
         if puts[0] > 1:
             raise RepositoryFull(repository="copy", detail="full")
-        return real(store, name, data)  # type: ignore[arg-type]
+        return real(store, name, data)
 
     monkeypatch.setattr(type(target.objects), "put_if_absent", fill_up)
     with pytest.raises(RepositoryFull):

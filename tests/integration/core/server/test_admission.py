@@ -66,10 +66,10 @@ class Records(records_pb2_grpc.RecordsServicer):
     async def Lookup(self, request: records_pb2.LookupRequest, context: Any) -> Any:  # noqa: N802
         await context.abort(grpc.StatusCode.UNIMPLEMENTED, "not offered")
 
-    async def Scan(self, request: records_pb2.ScanRequest, context: Any) -> None:  # type: ignore[override]  # noqa: N802
+    async def Scan(self, request: records_pb2.ScanRequest, context: Any) -> None:  # noqa: N802
         await context.write(self.scanned or records_pb2.ScanResponse(index=request.limit))
 
-    async def ScanIndex(self, request: records_pb2.ScanIndexRequest, context: Any) -> AsyncIterator[Any]:  # type: ignore[override]  # noqa: N802
+    async def ScanIndex(self, request: records_pb2.ScanIndexRequest, context: Any) -> AsyncIterator[Any]:  # noqa: N802
         self.entered += 1
         try:
             for _ in request.database:
@@ -544,7 +544,7 @@ async def test_a_stream_ends_if_its_user_loses_the_right_to_it(monkeypatch: pyte
         return Caller.from_user(user)
 
     class Endless(records_pb2_grpc.RecordsServicer):
-        async def Scan(self, _: records_pb2.ScanRequest, context: Any) -> None:  # type: ignore[override]  # noqa: N802
+        async def Scan(self, _: records_pb2.ScanRequest, context: Any) -> None:  # noqa: N802
             while True:
                 await context.write(records_pb2.ScanResponse())
                 await asyncio.sleep(0.001)

@@ -52,7 +52,7 @@ class StoreClient:
         )
 
     def scan(self, **target: Any) -> Scan:
-        request = ScanRequest(database=NAME, **target or {"whole_database": True})  # type: ignore[arg-type]
+        request = ScanRequest(database=NAME, **target or {"whole_database": True})
         token = WatchToken(self._cluster_id, self._replica.position).to_message()
         with self._replica.state.store.open_view() as view:
             batches = list(generate_scan_responses(view, request, get_online_database(view, NAME), token))

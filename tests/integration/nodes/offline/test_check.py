@@ -151,7 +151,7 @@ def test_check_command(node: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert check_node.main([str(node)], standalone_mode=False, obj=_output("json")) == 0
     facts = json.loads(capsys.readouterr().out.splitlines()[-1])
     assert facts["intact"] is True
-    assert facts["last_index"] == run_check(node).log.last[0]  # type: ignore[index]
+    assert facts["last_index"] == run_check(node).log.last[0]
     assert facts["content"]["records"] == 119
     last = min((node / "raft").glob("*.log"))
     last.write_bytes(last.read_bytes()[:-1])

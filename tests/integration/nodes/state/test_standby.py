@@ -73,7 +73,7 @@ class PrimaryAndStandby(OriginalAndRestored):
 
 
 def test_generated_histories_give_equal_stores() -> None:
-    run_state_machine_as_test(PrimaryAndStandby, settings=HISTORY_SETTINGS)  # type: ignore[no-untyped-call]
+    run_state_machine_as_test(PrimaryAndStandby, settings=HISTORY_SETTINGS)
 
 
 @pytest.fixture

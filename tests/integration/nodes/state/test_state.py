@@ -406,7 +406,7 @@ def test_crash_during_install_leaves_old_or_new_state(tmp_path: Path, monkeypatc
             calls += 1
             # Each step is tested twice: even runs crash before it, and odd runs after it.
             if number % 2:
-                real(*args)  # type: ignore[operator]
+                real(*args)
             raise _Crash
 
         with monkeypatch.context() as patch:

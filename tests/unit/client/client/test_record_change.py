@@ -79,7 +79,7 @@ def do_nothing(_cluster: SingleRecordClient) -> None:
 
 
 async def change(cluster: SingleRecordClient, function: Callable[[Document], Any]) -> Record:
-    step = RecordChange(cluster, ADA, function, cluster.timeout_s)  # type: ignore[arg-type]
+    step = RecordChange(cluster, ADA, function, cluster.timeout_s)
     while step.record is None:
         await step.write_if_unchanged(step.function(await step.read_document()))
     return step.record
@@ -150,7 +150,7 @@ async def test_a_lost_write_that_may_be_applied_is_not_repeated(later: Trouble) 
         calls += 1
         return count(document)
 
-    step = RecordChange(cluster, ADA, counting, cluster.timeout_s)  # type: ignore[arg-type]
+    step = RecordChange(cluster, ADA, counting, cluster.timeout_s)
     await step.write_if_unchanged(step.function(await step.read_document()))
     later(cluster)
     with pytest.raises(OutcomeUnknown):
@@ -200,7 +200,7 @@ async def test_busy_record_ends_with_a_definite_conflict_that_recommends_sql(
 @in_virtual_time
 async def test_a_slow_function_writes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = SingleRecordClient(count=1)
-    step = RecordChange(cluster, ADA, count, cluster.timeout_s)  # type: ignore[arg-type]
+    step = RecordChange(cluster, ADA, count, cluster.timeout_s)
     document = await step.read_document()
     later_s = time.monotonic() + 10
     monkeypatch.setattr(time, "monotonic", lambda: later_s)

@@ -147,7 +147,7 @@ def test_order_by_with_a_limit_keeps_the_right_rows() -> None:
     memory.write([create({"n": n}, class_name="A") for n in numbers])
     bounds = MemoryLimits(rows=1100)
     queries = QueryExecutor(memory.hold_view(), bounds)
-    found = queries.execute_select(parse_statement("select n from A order by n desc skip 1 limit 3"))  # type: ignore[arg-type]
+    found = queries.execute_select(parse_statement("select n from A order by n desc skip 1 limit 3"))
     assert [row.get("n") for row in found] == sorted(numbers, reverse=True)[1:4]
 
 
@@ -167,7 +167,7 @@ def test_row_whose_links_exceed_the_cache_reads_through() -> None:
 
 def test_planner_reads_counts_and_ids_without_a_scan(people: SqlDatabase) -> None:
     def source(text: str) -> Any:
-        return plan_query(parse_statement(text), people.schema).source  # type: ignore[arg-type]
+        return plan_query(parse_statement(text), people.schema).source
 
     assert source("select count(*) from Person") == CountRecords((6, 7), "count(*)")
     for where in ("@rid = #6:0", "#6:0 = @rid", "age > 1 and @rid in [#6:0, #6:1]"):
@@ -190,12 +190,12 @@ def test_memory_is_bounded(people: SqlDatabase) -> None:
         "select from Person where name in (select name from Person)",
     ):
         with pytest.raises(StatementTooLarge):
-            list(queries.execute_select(parse_statement(text)))  # type: ignore[arg-type]
+            list(queries.execute_select(parse_statement(text)))
     limited = list(
         QueryExecutor(people.hold_view(), MemoryLimits(rows=2000)).execute_select(
             parse_statement("select from Person order by name limit 2")
         )
-    )  # type: ignore[arg-type]
+    )
     assert len(limited) == 2
 
 

@@ -22,7 +22,7 @@ def cluster(**changes: dict[str, object]) -> ClusterSurvey:
     replicas = []
     for node_id in (1, 2, 3):
         replica = ReplicaStatus(node_id, healthy=True, serving=True, match_index=10_000)
-        replicas.append(replace(replica, **changes.get(f"n{node_id}", {})))  # type: ignore[arg-type]
+        replicas.append(replace(replica, **changes.get(f"n{node_id}", {})))
     return ClusterSurvey("c", 1, tuple(replicas))
 
 
@@ -53,7 +53,7 @@ def in_maintenance(node_id: int, **changes: object) -> ClusterSurvey:
 def test_backup_prefers_the_node_in_maintenance_and_drains_none(
     survey: ClusterSurvey, arguments: dict[str, object], chosen: int
 ) -> None:
-    replica = choose_replica(survey, ReplicaCriteria(**arguments))  # type: ignore[arg-type]
+    replica = choose_replica(survey, ReplicaCriteria(**arguments))
     assert (replica.node_id, replica.needs_drain) == (chosen, False)
     assert replica.drain == survey.is_in_maintenance(chosen)
     assert "is drained for ada: new disk" in replica.drain_reason
@@ -90,7 +90,7 @@ def test_backup_prefers_the_node_in_maintenance_and_drains_none(
     ],
 )
 def test_chooses_best_replica(survey: ClusterSurvey, arguments: dict[str, object], chosen: int) -> None:
-    choice = choose_replica(survey, ReplicaCriteria(**arguments))  # type: ignore[arg-type]
+    choice = choose_replica(survey, ReplicaCriteria(**arguments))
     assert choice.node_id == chosen
     assert choice.eligible
     assert choice.is_leader == (chosen == survey.leader_id)
@@ -129,7 +129,7 @@ def test_choice_fails_without_eligible_replica(
     survey: ClusterSurvey, arguments: dict[str, object], error: type[QuiesceError], said: str
 ) -> None:
     with pytest.raises(error, match=said):
-        choose_replica(survey, ReplicaCriteria(drain=DRAIN_ALWAYS, **arguments))  # type: ignore[arg-type]
+        choose_replica(survey, ReplicaCriteria(drain=DRAIN_ALWAYS, **arguments))
 
 
 def test_choice_explains_reason() -> None:
@@ -192,7 +192,7 @@ def test_choice_fails_if_no_eligible_replica_serves() -> None:
 def with_learner(survey: ClusterSurvey, **changes: object) -> ClusterSurvey:
     """Add node 4 as a healthy backup replica. `changes` overrides its fields."""
     learner = ReplicaStatus(4, healthy=True, serving=True, match_index=10_000, is_backup_replica=True)
-    return replace(survey, learners=(replace(learner, **changes),), cluster_level=5)  # type: ignore[arg-type]
+    return replace(survey, learners=(replace(learner, **changes),), cluster_level=5)
 
 
 @pytest.mark.parametrize(

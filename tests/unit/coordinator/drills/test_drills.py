@@ -78,7 +78,7 @@ class Coordinator:
     async def add(self, **changes: object) -> None:
         """Keep a policy that drills every hour, and has the snapshot s1."""
         policy = BackupPolicy.from_spec(make_spec("hourly", cron="0 0 1 1 *", drill={"every_ms": HOUR}), self.time_ms)
-        await self.policies.put(None, replace(policy, **{"last_snapshot_id": "s1", **changes}))  # type: ignore[arg-type]
+        await self.policies.put(None, replace(policy, **{"last_snapshot_id": "s1", **changes}))
         self.scheduler.wake()
 
     async def policy(self) -> BackupPolicy:

@@ -84,7 +84,7 @@ class DrillHarness:
         self.behaviour = behaviour
         self.begun: list[DrillStep] = []
         self.cluster = FakeTemporaryCluster()
-        self.cluster.run_step = lambda name: self.perform(DrillStep(name))  # type: ignore[method-assign]
+        self.cluster.run_step = lambda name: self.perform(DrillStep(name))
         self.records: list[DrillRecord] = []
         self.recorded = FakeStore()
         self.address_with_profile = location

@@ -86,7 +86,7 @@ def test_a_backup_is_overdue_from_the_moment_when_its_next_run_was_due() -> None
     def overdue(policy: BackupPolicy, hours: int) -> tuple[float, float]:
         shown = show([policy], created + hours * HOUR)
         names = ("policy_overdue_seconds", "policy_drill_overdue_seconds")
-        return tuple(values(shown, name)["nightly"] / 3_600 for name in names)  # type: ignore[return-value]
+        return tuple(values(shown, name)["nightly"] / 3_600 for name in names)
 
     assert [overdue(policy, hours) for hours in (0, 13, 14, 24, 92)] == [(0, 0), (0, 0), (0, 0), (10, 0), (78, 4)]
     # Resuming a policy that is not paused must not silence its alarms.

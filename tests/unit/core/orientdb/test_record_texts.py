@@ -214,7 +214,7 @@ def format_in_python(
 
 def make_native_formatter(wanted: list[int] | None, ids: ClusterIdMapper, seen: list[Record]) -> RecordTexts:
     def careful(cluster: int, position: int, version: int, kind: int, body: bytes) -> bytes | None:
-        one = Record(cluster=cluster, position=position, version=version, kind=kind, body=body)  # type: ignore[arg-type]
+        one = Record(cluster=cluster, position=position, version=version, kind=kind, body=body)
         seen.append(one)
         return None if (cluster, position) in ENGINE_RECORD_STUBS else format_record(one, FLAT, ids)
 

@@ -253,7 +253,7 @@ def test_pruning_at_each_step_of_a_reader_does_not_disturb_it(tmp_path: Path) ->
     archive = fill(repository := create(tmp_path))
     snapshot_id = publish_empty_snapshot(repository, CLUSTER, 5).snapshot_id
     pin_snapshot(repository, snapshot_id, "audit", owner="ann", now_ms=clock_ms())
-    with pin_while_reading(repository, snapshot_id, "restore", on_pin_failure=pytest.fail):  # type: ignore[arg-type]
+    with pin_while_reading(repository, snapshot_id, "restore", on_pin_failure=pytest.fail):
         assert prune_archive(archive, 3, clock_ms()) == 4
         for change, expected in zip(archive.read_changes(ChangePosition(5)), CHANGES[5:], strict=True):
             assert (change, prune_archive(archive, 3, clock_ms())) == (expected, 0)

@@ -249,7 +249,7 @@ def test_any_part_of_an_object_can_be_read(length: int, offset: int, count: int)
 def test_range_of_a_replaced_object_is_read_with_its_new_header() -> None:
     store = build_in_memory_store()
     for data in (os.urandom(70_000), os.urandom(70_000)):
-        store.inner.objects.clear()  # type: ignore[attr-defined]
+        store.inner.objects.clear()
         store.put_if_absent("a", data)
         assert store.get_range("a", 69_000, 10) == data[69_000:69_010]
 
@@ -258,7 +258,7 @@ def test_range_of_a_replaced_object_is_read_with_its_new_header() -> None:
 def test_a_shortened_object_is_refused(length: int, cut: int) -> None:
     store = build_in_memory_store()
     store.put_if_absent("a", os.urandom(length))
-    stored: dict[str, bytes] = store.inner.objects  # type: ignore[attr-defined]
+    stored: dict[str, bytes] = store.inner.objects
     stored["a"] = stored["a"][: cut % len(stored["a"])]
     reads: list[Callable[[], object]] = [lambda: store.get("a", length), lambda: store.get_range("a", 0, length)]
     for read in reads:
@@ -284,7 +284,7 @@ class _MemoryObjectStore(DirectoryStore):
     def get_size(self, name: str) -> int:
         return len(self.objects[name])
 
-    def list_objects(self, prefix: str):  # type: ignore[no-untyped-def]
+    def list_objects(self, prefix: str):
         from quiesce_core.repository import ObjectInfo
 
         return iter([ObjectInfo(name, len(data)) for name, data in self.objects.items() if name.startswith(prefix)])

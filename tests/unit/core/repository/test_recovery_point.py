@@ -137,7 +137,7 @@ def test_reader_is_one_window_ahead_and_no_more(aged: AgedSnapshot, monkeypatch:
     point, _ = aged.open()
     rows = point.list_rows("world")[1:]
     planned = []
-    segments = point.read_segments(planned.append(row) or row for row in rows)  # type: ignore[func-returns-value]
+    segments = point.read_segments(planned.append(row) or row for row in rows)
     for used, _ in enumerate(segments):
         assert len(planned) <= used + 2 * window_pages + 1
         if not used:

@@ -77,7 +77,7 @@ def make_monitor(
         leadership=node.leadership,
         path=Path("/data"),
         watermark=mark,
-        consensus=node,  # type: ignore[arg-type]
+        consensus=node,
         compactor=Mock(list_blocking_state_transfers=lambda: list(node.transfers)),
         count_dropped_databases=lambda: 1,
         state_changed=Notifier(),

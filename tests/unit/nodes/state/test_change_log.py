@@ -200,7 +200,7 @@ def test_change_is_stored_in_the_batch_of_its_effect(replica: LoggingReplica, mo
     commit = store.commit
 
     def commit_and_check(*arguments: object) -> None:
-        commit(*arguments)  # type: ignore[arg-type]
+        commit(*arguments)
         check_replay(replica)
         with store.open_view() as view:
             assert view.watch_position is not None

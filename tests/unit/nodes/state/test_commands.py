@@ -107,7 +107,7 @@ def test_many_empty_elements_do_not_make_the_search_long() -> None:
 
 
 def test_an_unknown_enum_value_is_refused_before_the_log() -> None:
-    index = db.IndexDefinition(name="i", fields=[db.IndexField(name="k", by=7)])  # type: ignore[arg-type]
+    index = db.IndexDefinition(name="i", fields=[db.IndexField(name="k", by=7)])
     with pytest.raises(InvalidRequest, match="by=7"):
         validate_alter_request(db.AlterSchemaRequest(database="d", changes=[db.SchemaChange(create_index=index)]))
 

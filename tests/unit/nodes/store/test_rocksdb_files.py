@@ -49,7 +49,7 @@ def test_checksum_matches_rocksdb() -> None:
 def test_files_written_by_rocksdb_are_valid(store: Path) -> None:
     end = check_manifest(store)
     assert end is not None
-    assert end.offset == find_manifest(store).stat().st_size  # type: ignore[union-attr]
+    assert end.offset == find_manifest(store).stat().st_size
     data = wal(store).read_bytes()
     # The WAL spans several of RocksDB's 32 KiB blocks.
     assert len(data) > 5 * 32_768

@@ -165,7 +165,7 @@ def test_indexed_property_cannot_be_dropped(replica: Replica) -> None:
                 create_index=db.IndexDefinition(name="i", type="NOTUNIQUE", class_name="a", fields=[{"name": "tags"}])
             )
         )
-    )  # type: ignore[list-item]
+    )
     [field] = database(replica).indexes[0].fields
     assert (field.by, field.key_type, field.collate) == (db.IndexField.BY_ITEM, "STRING", "ci")
     dropped = Change(drop_property=db.DropProperty(class_name="A", name="tags"))
@@ -372,7 +372,7 @@ def definition(people: Replica, name: str) -> db.ClassDefinition:
 def alter_class(people: Replica, name: str, **fields: Any) -> Any:
     given = definition(people, name)
     for field in fields:
-        given.ClearField(field)  # type: ignore[arg-type]
+        given.ClearField(field)
     given.MergeFrom(db.ClassDefinition(**fields))
     return alter(db.SchemaChange(alter_class=db.AlterClass(definition=given)))
 

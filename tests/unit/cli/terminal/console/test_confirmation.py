@@ -41,7 +41,7 @@ class FakeClient:
 
 @pytest.fixture
 def session() -> ConsoleSession:
-    return ConsoleSession(FakeClient(), "here:1", "", database="shop")  # type: ignore[arg-type]
+    return ConsoleSession(FakeClient(), "here:1", "", database="shop")
 
 
 @pytest.mark.parametrize(

@@ -162,7 +162,7 @@ class FakeClient:
 
 class Console:
     def __init__(self) -> None:
-        self.session = ConsoleSession(FakeClient("here:1"), "here:1", "")  # type: ignore[arg-type]
+        self.session = ConsoleSession(FakeClient("here:1"), "here:1", "")
         self.out = io.StringIO()
         self.err = io.StringIO()
         self.output = Output(out=self.out, err=self.err)
@@ -188,7 +188,7 @@ def test_connect_switches_session_to_named_cluster(console: Console) -> None:
     console.run("USE shop; CONNECT remote:there:2/shop admin secret; DROP DATABASE")
     assert FakeClient.clusters == {"here:1": {"shop"}, "there:2": set()}
     assert (console.session.cluster, console.session.database) == ("there:2", None)
-    assert before.closed  # type: ignore[attr-defined]
+    assert before.closed
     assert "Current database is: shop (cluster there:2)" in console.out.getvalue()
     assert "to log in, run `quiesce users login`" in console.err.getvalue()
     assert "secret" not in console.err.getvalue() + console.out.getvalue()
@@ -199,7 +199,7 @@ def test_a_connect_that_fails_changes_nothing(console: Console) -> None:
     with pytest.raises(UnknownDatabase):
         console.run("CONNECT remote:there:2/nothing")
     assert (console.session.cluster, console.session.database) == ("here:1", "shop")
-    assert not console.session.client.closed  # type: ignore[attr-defined]
+    assert not console.session.client.closed
 
 
 def test_drop_on_another_cluster_keeps_session(console: Console) -> None:
