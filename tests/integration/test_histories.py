@@ -8,7 +8,7 @@ from tests.robustness.backup_histories.checks import run_history
 from tests.support.sampling import choose_seeds, examples
 
 
-@pytest.mark.long
+@pytest.mark.extended
 def test_restore_equals_the_model_or_is_refused() -> None:
     answers = sum(map(run_history, choose_seeds(examples(75))), Counter[str]())
     assert answers["restored"] > answers["SeveralClusters"] > 0

@@ -5,6 +5,8 @@ The format follows https://orientdb.org/docs/3.2.x/console/Export-Format.html an
 A known key whose value is null counts as missing, because OrientDB writes null for some values that are not set.
 """
 
+from __future__ import annotations
+
 import re
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

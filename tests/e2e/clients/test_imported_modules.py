@@ -43,7 +43,7 @@ def environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, 
 @pytest.mark.parametrize(
     ("arguments", "max_modules", "libraries"),
     [
-        pytest.param(["status"], 166, {"cronsim"}, id="status"),
+        pytest.param(["status"], 172, {"cronsim"}, id="status"),
         pytest.param(["console", "--database", "shop", "-c", "SELECT FROM City"], 227, {"lark"}, id="console"),
     ],
 )

@@ -82,7 +82,6 @@ def elect_leader_without_last_writes(cluster: Cluster, *, is_noticed: bool = Fal
     cluster.wait_until_serving(90)
 
 
-@pytest.mark.long
 def test_state_transfer_does_not_overwrite_the_lost_writes(cluster: Cluster) -> None:
     elect_leader_without_last_writes(cluster)
     with cluster.client() as client:

@@ -16,7 +16,10 @@ SILENCE_S = 12
 
 @pytest.mark.timeout(900)
 @pytest.mark.promise("P23", fault="the link to the bucket is slow, throttled and interrupted")
-def test_long_work_finishes_over_a_slow_and_interrupted_link() -> None:
+@pytest.mark.parametrize(
+    "is_whole_plan", [False, pytest.param(True, marks=pytest.mark.extended)], ids=["backup", "all"]
+)
+def test_long_work_finishes_over_a_slow_and_interrupted_link(is_whole_plan: bool) -> None:
     find_minio()
     plan = replace(draw_plan(SEED), silence_s=SILENCE_S)
     # If the generator changes, choose another quick seed with these properties.
@@ -24,6 +27,8 @@ def test_long_work_finishes_over_a_slow_and_interrupted_link() -> None:
     qualities = [backup.quality, *(change.quality for change in backup.changes)]
     assert all(plan.data_bytes / quality.bytes_per_s > max(STALL_TIMEOUT_S, SILENCE_S) for quality in qualities)
     assert plan.is_encrypted
+    if not is_whole_plan:
+        plan = replace(plan, steps=plan.steps[: plan.steps.index(backup) + 1])
 
     # In a job, the proxy and MinIO do not compete with the other tests for one share of the processors.
     [result] = run_in_jobs(run_plans, [plan], job_count=1)

@@ -239,7 +239,6 @@ def destroy_unlocked_versions_at_both_sites(site: Victim) -> None:
 
 
 @pytest.mark.promise("P30", fault="an intruder has the files of one node, and waits for the first locks to expire")
-@pytest.mark.long
 @pytest.mark.timeout(300)
 def test_intruder_is_refused_or_reported_and_both_sites_restore(site: Victim, intruder: Intruder) -> None:
     site.run("snapshots", "pin", site.latest_id, "--reason", "audit")
