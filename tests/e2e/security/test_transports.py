@@ -452,7 +452,11 @@ async def test_node_stops_cleanly_with_calls_in_flight(site: ClusterWithUsers, l
     assert "stopped" in leader.daemon.tail()
     assert "OK" not in {await get_reason(call) for call in endless_calls}
     # Calls that can finish get the time to do so.
-    assert {await get_reason(call) for call in reads + write_calls} == {"OK"}
+    assert {await get_reason(call) for call in reads} == {"OK"}
+    # A write that was not in the log before the leadership transfer is refused, because a node that is stopping does
+    # not wait for the next leader. Its caller then knows that it was not applied.
+    reasons = {number: await get_reason(call) for number, call in zip(writes, write_calls, strict=True)}
+    assert set(reasons.values()) - {"NO_LEADER"} == {"OK"}
     with site.cluster.client() as client:
         stored_numbers = {row["number"] for row in client.database("north").query("SELECT number FROM Person")}
-    assert stored_numbers >= writes.keys()
+    assert stored_numbers & writes.keys() == {number for number, reason in reasons.items() if reason == "OK"}
