@@ -641,7 +641,7 @@ def _recover_authority(
             raise FileUnusable(
                 file="The recovery kit",
                 detail="its certificate authority has expired, and the primary would not trust a new one. "
-                "Run `quiesce repository kit write` on the primary, and use that kit",
+                "Use a current kit of the primary",
             )
         reason = "The certificate authority of this kit has expired."
     else:
