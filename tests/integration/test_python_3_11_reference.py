@@ -27,6 +27,7 @@ def python_3_11() -> Iterator[Evaluate]:
         yield evaluate
 
 
+@pytest.mark.long
 def test_every_character_is_treated_as_in_python_3_11(python_3_11):
     characters = "".join(map(chr, range(sys.maxunicode + 1)))
     without_sigma = characters.replace("Σ", "")

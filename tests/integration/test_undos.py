@@ -10,14 +10,14 @@ from tests.robustness.undos.migrations import run_migration
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.extended
+@pytest.mark.long
 def test_undos_and_recoveries_equal_the_model() -> None:
     counts = sum((run_history(InProcess(), seed, command_count=6) for seed in range(6)), Counter[str]())
     assert all(counts[case] for case in ("atomic", "steps", "kill", "write beside a job"))
 
 
 @pytest.mark.parametrize("seed", [5135, 5309, 5310, 5361])
-@pytest.mark.extended
+@pytest.mark.long
 def test_undo_that_overlaps_an_undo_of_several_statements(seed: int) -> None:
     """These histories had a needless conflict, a revived record, an unlisted edge, and a rerun that listed too much."""
     run_history(InProcess(), seed, command_count=6)

@@ -56,6 +56,7 @@ def wait_for_condition(cluster: Cluster, text: str) -> None:
     wait_for_report(cluster, lambda report: text in str(report.conditions), text)
 
 
+@pytest.mark.long
 def test_statement_id_of_another_database_does_not_move_the_point(cluster: Cluster, tmp_path: Path) -> None:
     statement_id = generate_statement_id()
     write_vertex(cluster, "mine", statement_id)

@@ -118,6 +118,7 @@ def test_plain_copy_has_no_hashes(source: Source, tmp_path: Path) -> None:
     assert not read_accounts(tmp_path / "new/node-1")
 
 
+@pytest.mark.long
 def test_plain_repository_has_no_hashes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("QUIESCE_KEY_FILE", raising=False)
     with Cluster(tmp_path, size=1) as cluster, cluster.client() as client:

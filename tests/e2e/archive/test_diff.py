@@ -58,6 +58,7 @@ def compare(cluster: Cluster, *arguments: str) -> Comparison:
     return Comparison(summary, answer.output + answer.error)
 
 
+@pytest.mark.long
 def test_diff_uses_the_archive_only_if_it_covers_the_time_between(cluster: Cluster, tmp_path: Path) -> None:
     run(cluster, "backup", "--label", "early")
     execute(cluster, "DELETE FROM Person WHERE number = 0")

@@ -37,6 +37,7 @@ def shop(tmp_path: Path) -> Iterator[Shop]:
         yield shop
 
 
+@pytest.mark.long
 def test_name_works_wherever_a_time_does(shop: Shop) -> None:
     shop.insert("a", wait=False)
     assert "as long as the recovery window covers it" in shop.run("restore-points", "create", "marked")
@@ -79,6 +80,7 @@ def test_name_works_wherever_a_time_does(shop: Shop) -> None:
         assert json.loads(answer.output.splitlines()[-1])["records"] == 1, answer
 
 
+@pytest.mark.long
 def test_each_name_has_one_owner(shop: Shop) -> None:
     with connect(shop) as coordinator, ThreadPoolExecutor(8) as threads:
         points = coordinator.restore_points
@@ -124,6 +126,7 @@ def test_each_name_has_one_owner(shop: Shop) -> None:
             points.create("without-base")
 
 
+@pytest.mark.long
 def test_waiting_applications_cause_no_extra_files(shop: Shop) -> None:
     with connect(shop) as coordinator, shop.cluster.client() as client, ThreadPoolExecutor(40) as threads:
 

@@ -113,6 +113,7 @@ def test_scan_then_watch_loses_nothing_under_drains_and_kills(tmp_path: Path) ->
         assert follower.records == contents(client)
 
 
+@pytest.mark.long
 def test_change_log_stays_within_the_lowest_limit_without_a_coordinator(tmp_path: Path) -> None:
     """foundationdb#11908: a reader did not notice that its log was trimmed."""
     with Cluster(tmp_path, node_options={"change-log-limit": "4MiB"}) as cluster, cluster.client() as client:

@@ -101,6 +101,7 @@ def site(running_site: ProxiedArchive) -> ProxiedArchive:
     return running_site
 
 
+@pytest.mark.long
 def test_abandoned_reads_stop_asking_the_bucket(site: ProxiedArchive) -> None:
     fields = {
         "snapshot_id": site.snapshot_id,

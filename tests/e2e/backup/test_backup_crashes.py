@@ -40,6 +40,7 @@ def empty(cluster: Cluster) -> str:
     return next(name for name in REPOSITORIES if not (cluster.directory / name).exists())
 
 
+@pytest.mark.long
 @pytest.mark.promise("P3", fault="the coordinator is killed")
 def test_backup_ends_after_coordinator_is_killed(cluster: Cluster, empty: str) -> None:
     backup = Backup(cluster, repository=empty, rate_limit=SLOW * 2)
@@ -96,6 +97,7 @@ def test_backup_ends_after_replica_is_killed_and_restarted(cluster: Cluster, emp
     until(serving(cluster, job.backup.node_id), 10, "the first replica back in rotation")
 
 
+@pytest.mark.long
 @pytest.mark.promise("P3", "P4", fault="the drained replica is lost")
 def test_backup_ends_after_replica_is_killed_permanently(cluster: Cluster, empty: str) -> None:
     backup = Backup(cluster, repository=empty, rate_limit=SLOW * 4)
@@ -134,6 +136,7 @@ def test_backup_ends_after_leader_is_killed(cluster: Cluster, empty: str) -> Non
     cluster.wait_until_serving()
 
 
+@pytest.mark.long
 @pytest.mark.promise("P3", fault="SIGSTOP of the drained replica")
 def test_backup_ends_if_replica_hangs(cluster: Cluster, empty: str) -> None:
     cluster.coordinator.stop()

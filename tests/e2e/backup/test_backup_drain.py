@@ -48,6 +48,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         assert "fork() handlers" not in daemon.log.read_text(errors="replace")
 
 
+@pytest.mark.long
 def test_no_client_fails_and_manifest_records_the_drain(cluster: Cluster) -> None:
     stop = threading.Event()
     failures = list[QuiesceError]()
@@ -186,6 +187,7 @@ def test_invalid_requests_touch_no_node(cluster: Cluster, tmp_path: Path) -> Non
         client.database(DATABASE).write([create(person(77_777_777), class_name="Person")])
 
 
+@pytest.mark.long
 def test_worker_is_not_starved_by_two_busy_processes(cluster: Cluster) -> None:
     wait_until_drainable(cluster)
     node_id = cluster.followers()[0]

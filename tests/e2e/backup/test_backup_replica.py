@@ -42,6 +42,7 @@ def cluster(running: Cluster) -> Cluster:
     return running
 
 
+@pytest.mark.long
 def test_backup_replica_serves_no_clients_and_raises_no_condition(cluster: Cluster) -> None:
     address = cluster.members[LEARNER]
     with blocking_channel(address) as channel:

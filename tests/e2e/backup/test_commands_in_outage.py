@@ -15,6 +15,7 @@ from quiesce.errors import RepositoryUnreachable
 from tests.support.repository.timeouts import set_store_timeouts
 
 
+@pytest.mark.long
 def test_api_calls_fail_and_commands_retry_during_bucket_outage(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

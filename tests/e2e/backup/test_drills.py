@@ -81,6 +81,7 @@ def outcome_of(cluster: Cluster, drill_id: str) -> str:
     return next((str(one["state"]) for one in found if one["id"] == drill_id), "")
 
 
+@pytest.mark.long
 @pytest.mark.promise("P8")
 def test_good_snapshot_is_verified_and_drill_cleans_up(cluster: Cluster) -> None:
     snapshot_id = backup(cluster)
@@ -169,6 +170,7 @@ def test_policy_reports_verification_age_and_raises_alarm(cluster: Cluster) -> N
         policies(cluster, "delete", "nightly", "--yes")
 
 
+@pytest.mark.long
 @pytest.mark.promise("P8", fault="the coordinator is killed")
 def test_coordinator_killed_during_drill_leaves_no_files(cluster: Cluster, tmp_path: Path) -> None:
     snapshot_id = backup(cluster)

@@ -45,6 +45,7 @@ def wait_for_percentage(cluster: Cluster, address: str) -> Job:
     return job
 
 
+@pytest.mark.long
 def test_both_coordinators_accept_a_call_and_check_the_callers_rights(cluster: Cluster) -> None:
     allowed = create_token(cluster, "cron", "backup")
     refused = create_token(cluster, "watcher", "monitor")
@@ -86,6 +87,7 @@ def test_file_is_uploaded_and_recovered_through_the_follower(cluster: Cluster, t
     assert job.recovery.report.records == PEOPLE
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fault", ["killed", pytest.param("suspended", marks=pytest.mark.long)])
 def test_calls_to_the_follower_survive_the_loss_of_the_leader(cluster: Cluster, fault: str) -> None:
     token = create_token(cluster, fault, "backup")

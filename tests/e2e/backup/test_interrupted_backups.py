@@ -170,6 +170,7 @@ def test_endless_hang_fails_the_backup_and_blames_the_bucket(s3: S3Server, tmp_p
     assert job.repository in job.error.message
 
 
+@pytest.mark.long
 def test_cancel_does_not_wait_for_an_upload(site: ClusterWithRepository) -> None:
     with site.proxy.failing(Fault.HANG, "PUT", "/packs/"):
         site.run_command("backup", "--detach")

@@ -146,6 +146,7 @@ async def restore_node(node, restore):
         assert last.records >= len(BODIES)
 
 
+@pytest.mark.long
 async def test_nodes_restored_from_snapshot_form_new_cluster(cluster, nodes, tmp_path):
     await create_filled_database(nodes, "moved")
     leader, out_id, epoch = await drain_and_checkpoint(nodes)
@@ -200,6 +201,7 @@ PendingCheckpoint.link_tables = link_tables
 """
 
 
+@pytest.mark.long
 async def test_leader_waits_for_a_follower_that_is_still_linking(tmp_path: Path) -> None:
     flag = tmp_path / "linking"
     cluster = Cluster(tmp_path)

@@ -91,6 +91,7 @@ def test_only_the_leader_counts_writes(cluster: Cluster) -> None:
             assert [count_requests(client, node)[1] for node in cluster.members if node != leader] == [0, 0]
 
 
+@pytest.mark.long
 def test_scan_of_many_messages_counts_as_one_read(cluster: Cluster) -> None:
     with cluster.client() as client:
 

@@ -159,6 +159,7 @@ def test_each_request_gets_one_snapshot_beside_a_schedule_a_takeover_and_mainten
     cluster.start()
 
 
+@pytest.mark.long
 def test_requested_snapshot_is_labelled_saved_copied_and_later_expires(cluster: Cluster, tmp_path: Path) -> None:
     policy_file = tmp_path / "policies.yaml"
     policy = {"name": "rare", "schedule": {"cron": LEAP_DAY}, "copy_to": ["offsite"], "retention": {"keep_last": 1}}

@@ -130,6 +130,7 @@ def workers(cluster: Cluster) -> list[int]:
     return [pid for node in cluster.nodes.values() for pid in node.find_children("snapshot worker")]
 
 
+@pytest.mark.long
 @pytest.mark.promise("P9", fault="SIGSTOP of a worker during a collection")
 def test_objects_reusable_by_paused_worker_are_not_collected(cluster: Cluster) -> None:
     command(cluster, "backup")
@@ -167,6 +168,7 @@ def test_objects_reusable_by_paused_worker_are_not_collected(cluster: Cluster) -
         assert len(contents(client)) == repository.read_manifest(made).totals.records
 
 
+@pytest.mark.long
 @pytest.mark.promise("P9", fault="the coordinator is killed")
 def test_coordinator_killed_during_removal(cluster: Cluster) -> None:
     command(cluster, "policies", "create", "daily", "--cron", LEAP_DAY)

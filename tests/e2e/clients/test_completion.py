@@ -71,6 +71,7 @@ def shell(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Shell]:
         yield running
 
 
+@pytest.mark.long
 def test_tab_completes_commands_names_and_ids(cluster: Cluster, shell: Shell) -> None:
     coordinator = ("--coordinator", cluster.coordinator_address)
     # The test runs once for each shell.

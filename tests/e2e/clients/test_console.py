@@ -53,6 +53,7 @@ def rows(cluster: Cluster, statement: str, database: str) -> list[dict[str, obje
     return [line["fields"] for line in lines if line["type"] == "row"]
 
 
+@pytest.mark.long
 def test_script_runs_to_completion(cluster: Cluster, tmp_path: Path) -> None:
     script = tmp_path / "graph.sql"
     script.write_text(

@@ -96,6 +96,7 @@ def write_item(client: Client, name: str, size: int = 0) -> None:
     client.database("shop").write([create({"name": name, "text": "x" * size}, class_name="Item")])
 
 
+@pytest.mark.long
 def test_commands_and_the_web_server_trust_the_system_authorities(ingress: Ingress, tmp_path: Path) -> None:
     environment = user_environment()
     certificates = environment.pop("QUIESCE_CERTIFICATES")

@@ -83,6 +83,7 @@ def run_program(
     return program.returncode, output
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "name",
     [
@@ -105,6 +106,7 @@ def test_program_succeeds_silently(cluster: Cluster, name: str) -> None:
     assert (code, output) == (0, ""), output
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "name", ["fork_beside_calling_thread", "unsafe_fork_in_transaction", "unsafe_fork_in_event_loop"]
 )
@@ -146,12 +148,14 @@ def test_only_the_client_uses_the_other_packages(cluster: Cluster) -> None:
         assert CLIENT_PACKAGES not in libraries
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["query_in_tasks", "query_in_threads", "query_while_parser_loads"])
 def test_first_queries_share_their_setup(cluster: Cluster, name: str) -> None:
     code, output = run_program(cluster, name, file=COLD_START_PROGRAMS_FILE)
     assert (code, output) == (0, ""), output
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "name",
     [
@@ -170,6 +174,7 @@ def test_interrupt_keeps_its_type_and_leaves_the_client_usable(cluster: Cluster,
     assert (code, output) == (0, ""), output
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "name",
     [
@@ -189,6 +194,7 @@ def test_monkey_patched_process_never_hangs(cluster: Cluster, name: str) -> None
     assert (code, output) == (0, ""), output
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["fake_time_with_freezegun", "fake_time_with_time_machine", "fake_time_with_mock"])
 def test_calls_and_timeouts_survive_a_faked_clock(cluster: Cluster, name: str) -> None:
     code, output = run_program(cluster, name, file=PATCHED_PROGRAMS_FILE)

@@ -45,6 +45,7 @@ def run_example(name: str, environment: dict[str, str]) -> str:
     return result.stdout
 
 
+@pytest.mark.long
 def test_data_frame_survives_a_round_trip(environment: dict[str, str]) -> None:
     output = run_example("pandas_round_trip.py", environment)
     assert output.split() == ["station", "celsius", "Bergen", "4.5", "Oslo", "-1.5"]

@@ -183,6 +183,7 @@ def test_a_drain_ends_a_query_that_takes_too_long(cluster: Cluster) -> None:
     cluster.wait_until_serving()
 
 
+@pytest.mark.long
 def test_node_crash_fails_only_queries_that_returned_rows(cluster: Cluster) -> None:
     node = cluster.followers()[0]
     with cluster.client(timeout_s=30) as client:

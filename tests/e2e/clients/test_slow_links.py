@@ -52,6 +52,7 @@ def run_command(cluster: Cluster, host: IsolatedHost, command: str) -> str:
     return result.stdout
 
 
+@pytest.mark.long
 @pytest.mark.promise("P28", fault="the client's link has 2 Mbit/s")
 @pytest.mark.parametrize("megabytes", [3, pytest.param(20, marks=pytest.mark.long)])
 def test_import_on_a_slow_link_sends_each_record_once(
@@ -74,6 +75,7 @@ def test_import_on_a_slow_link_sends_each_record_once(
         assert sum(1 for _ in client.database(f"slow{megabytes}").scan(class_name="A")) == record_count
 
 
+@pytest.mark.long
 @pytest.mark.promise("P28", fault="the client's link has a round trip of 600 ms")
 def test_commands_work_on_a_distant_link(cluster: Cluster, distant_host: IsolatedHost) -> None:
     distant_host.line.round_trip_s = 0.6

@@ -192,6 +192,7 @@ def misrouted_laptop(cluster: Cluster, laptop: Laptop, tmp_path: Path) -> Iterat
             assert client.list_databases() == []
 
 
+@pytest.mark.long
 def test_commands_see_every_node_although_its_address_leads_elsewhere(
     cluster: Cluster, misrouted_laptop: Laptop
 ) -> None:

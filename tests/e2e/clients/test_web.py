@@ -59,6 +59,7 @@ def web(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
     assert "Traceback" not in log.read_text(), log.read_text()
 
 
+@pytest.mark.long
 def test_sql_over_grpc_has_the_rights_of_its_token(web: Web, cluster: Cluster) -> None:
     with cluster.client() as client:
         tokens = [client.users.create_token(name).proto for name in ("ada", "bob")]
@@ -120,6 +121,7 @@ def test_fetch_plans_are_refused(web: Web) -> None:
     assert web.ask("GET", "/query/shop/sql/SELECT%201/20/*:0")[0] == 200
 
 
+@pytest.mark.long
 def test_exactly_one_concurrent_update_wins_per_version(web: Web) -> None:
     created = web.ask("POST", "/document/shop", {"@class": "Counter", "n": 0})[1]
     path = f"/document/shop/{created['@rid'][1:]}"

@@ -159,6 +159,7 @@ def test_login_with_missing_or_wrong_setting_names_it(sites: SiteFactory, public
     assert f"this request comes from `{site.origin}`" in site.web_log.read_text()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("public_url", "reason"), [("", "Host `quiesce_web` is not allowed"), (f"https://{HOST}/", "Command not found")]
 )
@@ -182,6 +183,7 @@ def test_page_without_its_scripts_is_not_blank(sites: SiteFactory) -> None:
     site.expect_text("has not loaded its scripts")
 
 
+@pytest.mark.long
 def test_answers_of_the_proxy_are_shown_as_such(sites: SiteFactory) -> None:
     site = sites.start(AT_ROOT, f"https://{HOST}:{{port}}")
     site.log_in("/")
@@ -192,6 +194,7 @@ def test_answers_of_the_proxy_are_shown_as_such(sites: SiteFactory) -> None:
     expect(site.page.locator(".headline .first")).to_contain_text("answered with HTTP status 502", timeout=WAIT_MS)
 
 
+@pytest.mark.long
 def test_other_name_of_the_proxy_cannot_log_in(sites: SiteFactory) -> None:
     site = sites.start(AT_ROOT, f"https://{HOST}:{{port}}")
     site.page.goto(f"https://rebound.test:{site.port}/")

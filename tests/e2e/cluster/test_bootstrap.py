@@ -44,6 +44,7 @@ def wipe(cluster: Cluster, node: int) -> None:
     cluster.nodes[node].log.unlink()
 
 
+@pytest.mark.long
 def test_bootstrap_survives_staggered_starts_and_crashes(cluster: Cluster) -> None:
     for node in (1, 2):
         cluster.nodes[node].start()
@@ -65,6 +66,7 @@ def test_bootstrap_survives_staggered_starts_and_crashes(cluster: Cluster) -> No
     cluster.wait_until_serving()
 
 
+@pytest.mark.long
 def test_node_with_lost_directory_is_not_treated_as_new(cluster: Cluster) -> None:
     cluster.start()
     with cluster.client() as client:

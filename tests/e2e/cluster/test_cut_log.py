@@ -143,6 +143,7 @@ def test_node_with_lost_writes_stops_although_it_does_not_know_the_leader(cluste
     assert cluster.wait_until_lost(1) is WritesLost
 
 
+@pytest.mark.long
 def test_node_under_repair_passes_on_the_writes_that_only_its_log_has(cluster: Cluster) -> None:
     rids = lose_last_writes(cluster, is_noticed=True)
     damage_store(cluster, 1)

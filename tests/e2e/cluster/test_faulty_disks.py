@@ -137,6 +137,7 @@ def compact_store(directory: Path) -> None:
     store.close()
 
 
+@pytest.mark.long
 def test_corrupt_read_fails_over_and_repairs_node(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster, cluster.client() as client:
         node = cluster.followers()[0]

@@ -149,6 +149,7 @@ async def test_follower_rejects_batch_unread_unless_it_can_forward_it(nodes):
     assert isinstance(error, WrongCluster)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("fixed_window")
 async def test_excess_scan_is_rejected_and_idle_scans_expire(nodes):
     leader = nodes[await leader_of(nodes)]

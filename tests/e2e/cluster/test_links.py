@@ -37,6 +37,7 @@ def list_terms(cluster: LinkedCluster, client: Client) -> list[int]:
     return [client.admin.status(address).proto.term for address in cluster.members.values()]
 
 
+@pytest.mark.long
 @pytest.mark.promise("P13", fault="a write needs longer than an election timeout to reach the followers")
 @pytest.mark.parametrize(
     ("stable_leader", "megabits_per_s", "write_bytes", "write_count"),

@@ -61,7 +61,7 @@ def measure_restart_s(cluster: Cluster, client: Client, node: int) -> float:
     return time.monotonic() - started_s
 
 
-@pytest.mark.extended
+@pytest.mark.long
 @pytest.mark.promise("P27")
 def test_node_catches_up_from_the_files_of_a_restarted_peer(tmp_path: Path) -> None:
     # With this setting, the nodes cache 2 MiB of entries.

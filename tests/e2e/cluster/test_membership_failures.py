@@ -47,6 +47,7 @@ def test_invalid_membership_changes_are_refused(cluster: Cluster) -> None:
     assert members(cluster) == before
 
 
+@pytest.mark.long
 def test_cluster_is_limited_to_nine_nodes(cluster: Cluster) -> None:
     more = range(11, 17)
     with cluster.client() as client:

@@ -136,6 +136,7 @@ def test_last_healthy_store_is_still_archived_and_backed_up(cluster: Cluster, cl
     assert restored_contents(cluster, job["snapshot_id"]) == contents(client)
 
 
+@pytest.mark.long
 def test_hidden_damage_of_a_peer_is_not_copied(cluster: Cluster, client: Client) -> None:
     flip_silently(cluster, 1, client.raw.get_definition(DATABASE).id, _FIRST_PERSON)
     cluster.wait_until_serving()
@@ -147,6 +148,7 @@ def test_hidden_damage_of_a_peer_is_not_copied(cluster: Cluster, client: Client)
     assert b"Qerson" not in contents(client)[_FIRST_PERSON][1]
 
 
+@pytest.mark.long
 def test_leader_that_finds_damage_in_the_apply_repairs_itself(cluster: Cluster, client: Client) -> None:
     cluster.nodes[1].stop()
     records_table = max(cluster.data(1).glob("store/*/*.sst"), key=lambda table: table.read_bytes().count(b"erson "))
@@ -161,6 +163,7 @@ def test_leader_that_finds_damage_in_the_apply_repairs_itself(cluster: Cluster, 
     assert version == contents(client)[_FIRST_PERSON][0] == 2
 
 
+@pytest.mark.long
 def test_damage_in_applied_log_entries_of_all_nodes_costs_nothing(cluster: Cluster, client: Client) -> None:
     client.database(DATABASE).write([create(person(_PEOPLE), class_name="Person")])
     wait_until_applied(cluster, client)

@@ -46,6 +46,7 @@ def test_help_is_shown(latin1: list[str]) -> None:
     assert "HOST:PORT,..." in answer.output
 
 
+@pytest.mark.long
 def test_files_are_utf8_and_structured_output_is_exact(site: Cluster, latin1: list[str], tmp_path: Path) -> None:
     console = ("console", "--cluster", site.addresses, "--database", "shop")
     # The file's name is in Latin-1, and is not valid UTF-8.

@@ -63,6 +63,7 @@ def test_daemons_work_and_count_lines_if_no_line_can_be_written(tmp_path: Path, 
     assert (cluster.nodes[1].exit_code, cluster.coordinator.exit_code) == (0, 0)
 
 
+@pytest.mark.long
 def test_daemons_work_and_stop_if_the_reader_stalls_and_then_exits(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, size=1, metrics=True)
     wrapper = build_redirection(">{} 2>&1", tmp_path / "pipe")
@@ -169,6 +170,7 @@ def test_sighup_stops_neither_daemons_nor_a_running_backup(tmp_path: Path) -> No
     assert (node.exit_code, cluster.coordinator.exit_code) == (0, 0)
 
 
+@pytest.mark.long
 def test_up_and_web_outlive_a_full_log_and_sighup(tmp_path: Path) -> None:
     port = free_port_range(2)
     (web_port,) = free_ports(1)

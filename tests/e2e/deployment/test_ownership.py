@@ -67,6 +67,7 @@ def read_permission_problems(config: Path) -> str:
     return " ".join(problem["text"] for problem in problems)
 
 
+@pytest.mark.long
 def test_folder_of_root_raises_a_condition_and_only_markers_stop_backups(site: Cluster) -> None:
     site.start()
     coordinator = ("--coordinator", site.coordinator_address)
@@ -164,6 +165,7 @@ def test_node_does_not_take_unreadable_files_for_damage(site: Cluster, stopped_s
     assert f"{path} belongs to root" in read_permission_problems(config)
 
 
+@pytest.mark.long
 def test_running_node_that_loses_access_stops_without_a_repair(site: Cluster) -> None:
     site.start()
     store = next(path for path in (site.data(1) / "store").iterdir() if path.is_dir())

@@ -328,6 +328,7 @@ def test_commands_work_through_a_proxy(proxy: str, access: CompanyAccess, tmp_pa
         access.run(command)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("proxy")
 def test_calls_are_spread_with_and_without_a_routing_key(access: CompanyAccess, cluster: Cluster) -> None:
     with access.connect() as client:

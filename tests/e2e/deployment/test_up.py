@@ -91,6 +91,7 @@ def test_cluster_starts_and_stops_with_up_command(tmp_path: Path, up: Daemon) ->
     until(lambda: all_gone(again["pids"]), 10, "its children are gone")
 
 
+@pytest.mark.long
 def test_trial_restore_lets_its_operator_in_without_a_password(tmp_path: Path) -> None:
     """The backup has users but no `admin`, and the current context has the same addresses with another authority."""
     shutil.unpack_archive(max(ARCHIVES.glob("continuous-*")), tmp_path)

@@ -80,6 +80,7 @@ def test_export_can_be_piped_into_import(cluster: Cluster, tmp_path: Path) -> No
     assert "standard input is truncated: unexpected end of file at byte 0" in err
 
 
+@pytest.mark.long
 def test_unwritable_standard_output_fails_export(cluster: Cluster, tmp_path: Path) -> None:
     code, _, err = shell(cluster, "quiesce export world - > /dev/full", tmp_path)
     assert code == FileUnusable.exit_code

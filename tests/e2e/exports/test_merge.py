@@ -103,6 +103,7 @@ def test_a_merge_that_is_killed_is_undone_by_one_command(cluster: Cluster, tmp_p
         client.drop_database(DATABASE)
 
 
+@pytest.mark.long
 def test_records_without_a_schema_enter_their_class_and_its_indexes(
     cluster: Cluster, people: Client, tmp_path: Path
 ) -> None:

@@ -56,6 +56,7 @@ async def differences(cluster: Cluster, path: Path, database: str) -> list[str]:
         return [str(one) for one in (await compare_with_database(path, client, database)).listed]
 
 
+@pytest.mark.long
 @pytest.mark.promise("P10")
 def test_the_export_of_an_imported_export_is_the_same(cluster: Cluster, tmp_path: Path) -> None:
     source = ROOT / "examples" / "all-types-3.2.34.json.gz"

@@ -134,6 +134,7 @@ def test_options_and_skip_report_are_forwarded(cluster: Cluster, tmp_path: Path)
         client.drop_database("some")
 
 
+@pytest.mark.long
 def test_python_receives_typed_events(cluster: Cluster, tmp_path: Path) -> None:
     path = tmp_path / "duplicate.json.gz"
     path.write_bytes(gzip.compress(gzip.decompress(WORLD.read_bytes()).replace(b'"iso":"AF"', b'"iso":"AD"'), 1))

@@ -306,12 +306,14 @@ def test_user_without_the_right_has_no_buttons_and_is_refused(
     assert wait_for_audit_entry(cluster, user, "Backups/Create").result == "NOT_ALLOWED"
 
 
+@pytest.mark.long
 def test_reader_sees_neither_jobs_nor_request_rates(address: str, page: Page) -> None:
     log_in(page, "reader")
     expect(page.locator(".headline")).to_contain_text("needs the access right monitor")
     assert send(address, "GET", "traffic", get_cookie(page))[0] == HTTPStatus.FORBIDDEN
 
 
+@pytest.mark.long
 def test_forged_requests_neither_start_nor_cancel_a_backup(cluster: Cluster, address: str, page: Page) -> None:
     log_in(page)
     cookie = get_cookie(page)

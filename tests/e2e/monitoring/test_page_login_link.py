@@ -84,6 +84,7 @@ def wait_for_link(up: Daemon, number: int) -> str:
     return str(links[0])
 
 
+@pytest.mark.long
 def test_up_serves_the_page_despite_a_busy_port_and_writes_no_link_to_a_file(
     tmp_path: Path, environment: dict[str, str]
 ) -> None:

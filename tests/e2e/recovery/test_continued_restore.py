@@ -57,6 +57,7 @@ def restore_latest_with_grpc(cluster: Cluster) -> list[RestoreProgress]:
     return responses
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)
 @pytest.mark.promise("P23", fault="a newer snapshot appears before an interrupted restore is repeated")
 def test_every_caller_continues_latest_at_its_original_point(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

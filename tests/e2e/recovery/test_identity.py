@@ -97,6 +97,7 @@ def test_an_empty_cluster_with_the_same_name_backs_up_only_after_a_confirmation(
         find_snapshot(repository, "latest")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("coordinators", [1, 2])
 def test_call_directly_after_a_restore_waits_for_running_coordinators(tmp_path: Path, coordinators: int) -> None:
     with Cluster(tmp_path, size=1, coordinators=coordinators) as cluster:

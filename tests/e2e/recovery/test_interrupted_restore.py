@@ -197,6 +197,7 @@ def test_restore_of_another_snapshot_reuses_interrupted_downloads(source: Source
     assert source.proxy.downloaded_bytes - before_bytes < source.stored_bytes - kept_bytes + OVERHEAD_BYTES
 
 
+@pytest.mark.long
 def test_repaired_pack_replaces_its_kept_download(source: Source, tmp_path: Path) -> None:
     data = tmp_path / "restored"
     arguments = ["restore", "s1", f"--repository={source.address}", f"--data={data}", "--nodes=1", "--output=json"]

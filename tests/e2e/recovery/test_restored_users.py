@@ -63,6 +63,7 @@ def certificates() -> Path:
     return Path(os.environ["QUIESCE_CERTIFICATES"])
 
 
+@pytest.mark.long
 def test_a_revocation_ends_one_token_and_a_restore_undoes_it(
     source: Source, certificates: Path, tmp_path: Path
 ) -> None:

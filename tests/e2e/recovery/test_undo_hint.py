@@ -35,6 +35,7 @@ def find_suggested_undo(shop: Shop, *arguments: str) -> list[str]:
     return shlex.split(suggestion[1]) if suggestion else []
 
 
+@pytest.mark.long
 def test_suggested_undo_leads_to_the_recovery_point(shop: Shop) -> None:
     shop.insert("a", wait=False)
     shop.run("backup", "--label", "labelled")
@@ -50,6 +51,7 @@ def test_suggested_undo_leads_to_the_recovery_point(shop: Shop) -> None:
     assert shop.read_tags() == "a"
 
 
+@pytest.mark.long
 def test_no_undo_is_suggested_if_it_would_not_do(shop: Shop) -> None:
     snapshot_id = json.loads(shop.run("backup", "--output", "json").splitlines()[-1])["snapshot_id"]
     shop.insert("a", wait=False)

@@ -269,6 +269,7 @@ def connect_from(source_host: str, address: str) -> Iterator[grpc.Channel]:
             yield channel
 
 
+@pytest.mark.long
 @pytest.mark.promise("P28", fault="passwords are guessed through every node")
 def test_nodes_share_one_allowance_of_guesses_that_locks_out_nobody_else(cluster: Cluster) -> None:
     with cluster.client() as client:
@@ -303,6 +304,7 @@ def build_malformed_tokens() -> list[str]:
     return [base64.urlsafe_b64encode(header.encode()).decode().rstrip("=") + ".e30.AAAA" for header in headers]
 
 
+@pytest.mark.long
 async def test_malformed_headers_cause_no_unexpected_error(cluster: Cluster) -> None:
     keys = (AUTHORIZATION, FORWARDED_FOR, PROOF_KEY, FORWARDED_KEY, SILENCE_KEY, CLUSTER_ID_KEY)
     # The surrogate becomes a byte that is not valid UTF-8.

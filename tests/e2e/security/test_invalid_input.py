@@ -143,6 +143,7 @@ def test_backup_to_unwritable_repository_fails_cleanly(cluster: Cluster) -> None
     in_rotation(cluster)
 
 
+@pytest.mark.long
 @pytest.mark.skipif(os.geteuid() != 0, reason="a small file system is mounted, which only root may")
 @pytest.mark.promise("P12", fault="a full repository")
 def test_backup_to_full_repository_fails_cleanly(cluster: Cluster, client: Client) -> None:

@@ -120,6 +120,7 @@ def test_a_user_keeps_its_limits_through_a_restart(cluster: Cluster) -> None:
             web.database("shop").write([create({"name": "Ada"}, class_name="Person")])
 
 
+@pytest.mark.long
 def test_password_guessing_is_throttled(cluster: Cluster) -> None:
     # On a busy machine the hash of a password takes seconds.
     with (

@@ -106,6 +106,7 @@ def test_one_client_writes_through_two_switchovers(primary: Cluster, standby: Cl
         assert read_numbers(application) == [-2, -1, *sorted(acknowledged)]
 
 
+@pytest.mark.long
 @pytest.mark.promise("P21", fault="the old primary hangs during a failover, and returns")
 def test_clients_leave_a_hanging_primary_which_then_refuses_reads(primary: Cluster, standby: Cluster) -> None:
     both_sites = [primary.addresses, standby.addresses]

@@ -62,6 +62,7 @@ def test_failover_uses_all_repositories_and_reports_what_is_missing(primary: Clu
                 client.database(DATABASE).write([update(_FIRST_PERSON, document, expected_version=lost_version)])
 
 
+@pytest.mark.long
 def test_only_one_of_two_standbys_is_promoted(primary: Cluster, tmp_path: Path) -> None:
     with (
         open_standby(tmp_path / "first", str(primary.repository), size=1) as first,

@@ -137,6 +137,7 @@ def test_switchover_can_be_retried_after_a_crash_at_each_step(primary: Cluster, 
     assert (accepts_writes(primary), accepts_writes(standby)) == (False, True)
 
 
+@pytest.mark.long
 def test_lagging_standby_is_not_promoted_and_cancel_restores_writes(primary: Cluster, standby: Cluster) -> None:
     """cloudnative-pg/cloudnative-pg#11110. A damaged file holds the standby back."""
     with stop_coordinator(standby):
@@ -260,6 +261,7 @@ def test_primary_obeys_only_a_marker_that_is_signed_for_it(primary: Cluster) -> 
     until(lambda: Kind.PROMOTION_UNTRUSTED not in str(read_report(primary)), 60, "the condition ends", every_s=1)
 
 
+@pytest.mark.long
 def test_restored_primary_makes_its_standby_obsolete(primary: Cluster, standby: Cluster, tmp_path: Path) -> None:
     primary.kill()
     options = {"repository": str(primary.repository)}

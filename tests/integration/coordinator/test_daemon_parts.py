@@ -125,7 +125,7 @@ def change_repository(location: str, generator: random.Random) -> str:
     return f"{path} was removed"
 
 
-@pytest.mark.extended
+@pytest.mark.long
 @pytest.mark.promise("P30", fault="random changes of a repository or its copy")
 @pytest.mark.parametrize("seed", choose_seeds(16))
 async def test_random_loss_in_a_repository_is_reported_or_repaired(site: CopyingCoordinator, seed: int) -> None:

@@ -157,7 +157,7 @@ def test_paused_export_adds_nothing_to_its_successor(tmp_path: Path) -> None:
     check_two_exports(tmp_path, lambda: {str(path.relative_to(tmp_path)) for path in tmp_path.rglob("*.*")})
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_paused_export_adds_nothing_to_its_successor_in_a_bucket(bucket_server: BucketServer) -> None:
     bucket: Any = parse_repository_address(bucket_server.address("lake/shop"))
     check_two_exports(bucket, lambda: {info.name for info in BucketStore(bucket).list_objects("")})

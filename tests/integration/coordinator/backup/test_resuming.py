@@ -153,6 +153,7 @@ async def test_a_job_that_another_coordinator_took_for_a_moment_is_resumed(tmp_p
     await one.stop()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("takeovers", "state"), [(20, JOB_STATE_SUCCEEDED), (21, JOB_STATE_FAILED)])
 async def test_backup_survives_twenty_takeovers(tmp_path: Path, takeovers: int, state: int) -> None:
     cluster = BackupCluster(tmp_path)

@@ -284,6 +284,7 @@ async def test_snapshot_that_is_hidden_only_during_a_renewal_is_reported(
         assert first_end_ms - site.now_ms > PERIOD_MS // 4
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("folder", [storage.PINS, storage.CHANGES, storage.PACKS])
 async def test_renewal_that_skips_one_kind_of_object_is_reported(
     site: LockedSite, monkeypatch: pytest.MonkeyPatch, folder: str

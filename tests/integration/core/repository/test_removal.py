@@ -307,7 +307,7 @@ def test_race_of_writer_with_listing_collector(make_address: Addresses) -> None:
 
 
 @RACES
-@pytest.mark.extended
+@pytest.mark.long
 def test_writer_rewrites_objects_being_swept(make_address: Addresses) -> None:
     def prepare(world: SteppedRepository) -> None:
         make_snapshot(world)

@@ -142,6 +142,7 @@ def test_download_never_joins_two_versions_of_an_object(
         assert store.get(NAME, len(DATA)) == replacement
 
 
+@pytest.mark.long
 def test_interrupted_listing_resumes(store: ObjectStore, proxy: Proxy, s3: S3Server, address: str) -> None:
     direct = open_store(parse_repository_address(address.replace(proxy.endpoint, s3.endpoint)))
     names = [f"pins/{number:04}" for number in range(1_010)]

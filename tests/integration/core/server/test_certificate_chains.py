@@ -285,7 +285,7 @@ SET_UPS = st.builds(
 )
 
 
-@pytest.mark.extended
+@pytest.mark.long
 @given(SET_UPS)
 def test_token_check_agrees_with_tls_about_generated_chains(set_up: SetUp) -> None:
     with tempfile.TemporaryDirectory() as directory:
@@ -299,7 +299,7 @@ POLICY_AUTHORITIES = st.builds(
 )
 
 
-@pytest.mark.extended
+@pytest.mark.long
 @given(st.lists(POLICY_AUTHORITIES, min_size=2, max_size=4), POLICY_LISTS)
 def test_token_check_agrees_with_tls_about_generated_policies(authorities: list[list[str]], leaf_policy: str) -> None:
     """Policies matter only in combinations, which the test of all traits rarely produces."""

@@ -101,7 +101,7 @@ def exports(draw: st.DrawFn) -> str:
     return draw(st.sampled_from(["", "\ufeff"])) + "{" + ",".join(chosen) + "}" + draw(st.sampled_from(["", "\n"]))
 
 
-@pytest.mark.extended
+@pytest.mark.long
 @settings(max_examples=examples(250), deadline=None)
 @given(text=exports(), chunk_bytes=st.integers(1, 200), packed=st.booleans())
 @example(text='{"whatever":-0.0}', chunk_bytes=1, packed=False)

@@ -223,7 +223,7 @@ async def run_readers(body: bytes, folder: Path) -> bytes:
 @example(body=b'{"a":["#4:999"],"@fieldTypes":"a==["}')
 @example(body=b'{"@rid":{"@fieldTypes":1},"@type":"b","a":1,"@version":-1,"@fieldTypes":[]}')
 @example(body=DEEPEST)
-@pytest.mark.extended
+@pytest.mark.long
 def test_every_reader_accepts_what_a_node_has_stored(strict: Replica, body: bytes) -> None:
     with store_invalid_keys():
         may_be_stored = accepts(strict, body)

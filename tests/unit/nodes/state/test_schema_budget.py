@@ -23,7 +23,7 @@ def replica(tmp_path: Path) -> Iterator[Replica]:
     replica.state.close()
 
 
-@pytest.mark.extended
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("case", "reason"),
     [

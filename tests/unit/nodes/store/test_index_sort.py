@@ -51,7 +51,7 @@ def sort(index_type: str, keys_by_record: list[list[int]], directory: Path) -> t
     return entries, [entry for _, batch in batches for entry in batch.items()]
 
 
-@pytest.mark.extended
+@pytest.mark.long
 @pytest.mark.parametrize("index_type", ["UNIQUE", "NOTUNIQUE", "DICTIONARY"])
 def test_entries_are_sorted_and_duplicates_are_found(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, index_type: str
