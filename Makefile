@@ -130,8 +130,8 @@ test-fuzz: build group-test ## Fuzz the native parsers with libFuzzer; OPTIONS="
 ##@ Tests with other programs and versions
 
 .PHONY: test-interop
-test-interop: build group-test ## Compare exports and SQL with OrientDB, and run the Go and Java examples; needs Java, Maven and Go; SEEDS=500 QUERIES=10000 CHANGES=2000 SEED=1000
-	$(call say,interoperability with OrientDB$(,) Go and Java)
+test-interop: build group-test ## Compare exports and SQL with OrientDB; needs Java and Maven; SEEDS=500 QUERIES=10000 CHANGES=2000 SEED=1000
+	$(call say,interoperability with OrientDB)
 	@$(PYTEST) tests/compat/interop -n 2 -m "not long" $(if $(QUERIES)$(CHANGES),-o faulthandler_timeout=0)
 
 .PHONY: test-spark

@@ -104,6 +104,7 @@ def check_backup_in_go(executable: Path, directory: Path) -> None:
         assert snapshot_id in reader.run("quiesce snapshots")
 
 
+@pytest.mark.long
 @pytest.mark.timeout(BUILD_S + 4 * RUN_S)
 def test_programs_in_go(cluster: Cluster, tmp_path: Path) -> None:
     workshop = ExampleProject(tmp_path, "go", "go")
