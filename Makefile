@@ -37,7 +37,7 @@ say = @printf '\n==> %s\n' '$(1)'
 
 .PHONY: help help-all
 help:
-	@echo 'make test       Unit and integration tests, and one scenario for each promise'
+	@echo 'make test       Most unit and integration tests, and one scenario for each promise'
 	@echo '.ci/run         Also the linters, the guides, OrientDB, the simulation, and more scenarios with faults'
 	@echo 'make test-long  The tests that are too slow for .ci/run; PARTS="backup archive" runs only these parts'
 	@echo
@@ -85,7 +85,7 @@ clean: ## Remove .venv and everything that was built or written by a run
 
 # conftest.py selects the tests and installs MinIO, so that a plain `pytest` does the same.
 .PHONY: test
-test: build group-test ## Run the unit and integration tests, and one scenario for each promise; OPTIONS=--random-order
+test: build group-test ## Run most unit and integration tests, and one scenario for each promise; OPTIONS=--random-order
 	$(call say,one scenario for each promise$(,) integration tests and unit tests)
 	@$(PYTEST) $(OPTIONS)
 

@@ -2,7 +2,8 @@
 
 Run `make install-tools` first, which builds Quiesce and installs the programs that the suites need.
 
-A suite accepts those of the options --seed, --count, --minutes, --jobs, --only and --max-failures that apply to it.
+The shared options are --seed, --count, --minutes, --jobs, --only and --max-failures. A suite refuses an option that it
+does not use.
 Each failure is printed at once, with the command that repeats it.
 
 Exit codes: 0 passed; 1 failed; 2 the options are wrong, or select nothing; 3 the run did too little to prove anything;

@@ -1,4 +1,4 @@
-"""The case `restore`: restores of one node, beside those of pgBackRest.
+"""The case `restore`: compares the time to restore one node with the restore time of pgBackRest.
 
 A restore is timed from the start of the daemons until a lookup through the index has returned the right record.
 """

@@ -1,4 +1,6 @@
-"""`make test-interop` compares exports and generated SQL with the real OrientDB, and runs the Go and Java examples.
+"""`make test-interop` compares exports and generated SQL with the real OrientDB.
+
+`make test-long PARTS=interop` adds large files, and runs the Go and Java examples.
 
 It needs Java, Maven and Go. These environment variables extend a run:
 

@@ -2,7 +2,7 @@
 
     .venv/bin/python -m tests.compat.upgrade.record_site VERSION
 
-CHANGELOG.md must list the version with its commit. The release runs with its clock set back by past_clock.c, so that
+CHANGELOG.md must list the version with its commit. past_clock.c runs the release with a date in the past, so that
 its certificates, its authority and its logins have already expired, and all its schedules are due. A test that opens
 the site today therefore sees what it will see in any later year.
 """

@@ -1,4 +1,4 @@
-"""Data directories of format 4 open. Those of formats 1 to 3 are refused, and move through a snapshot."""
+"""A node opens a data directory of format 4. It refuses formats 1 to 3, whose data is restored from a snapshot."""
 
 import json
 import re

@@ -119,7 +119,7 @@ def _copy_project() -> Iterator[Path]:
         for name in _COPIED:
             source = ROOT / name
             if source.is_dir():
-                # Compiled modules save seconds in each run. Those of pytest contain the paths of the original.
+                # Copy the bytecode to save seconds in each run. Skip pytest's, because it contains the original paths.
                 skip = shutil.ignore_patterns("*-pytest-*.pyc", ".hypothesis")
                 shutil.copytree(source, tree / name, ignore=skip, symlinks=True)
             else:
