@@ -2,7 +2,7 @@
 
 `make test-long PARTS=interop` adds large files, and runs the Go and Java examples.
 
-It needs Java, Maven and Go. These environment variables extend a run:
+Both need Java and Maven, and the second also needs Go. These environment variables extend a run:
 
 * QUERIES=10000 and CHANGES=2000 set the numbers of generated queries and changes.
 * SEEDS=500 sets the number of databases with random writes, and SEED=1000 the first seed of all three generators.

@@ -28,6 +28,7 @@ from tests.support.core.export_builder import build_record_json, write_export
 from tests.support.core.sample_database import add_database
 
 TEMPLATE = EXAMPLES / "orient-3.2-template.json"
+NO_CLUSTER = ("--cluster", "127.0.0.1:1", "--timeout", "1s")
 
 
 async def test_export_prints_lines_of_orientdb_manual(tmp_path: Path) -> None:
@@ -97,7 +98,7 @@ def test_an_import_reads_standard_input(
     data = (EXAMPLES / "orient-3.2-template.json").read_bytes()
     for given, code in ((data, 0), (data[:3000], TruncatedExport.exit_code)):
         monkeypatch.setattr("sys.stdin", Stdin(gzip.compress(given) if packed else given))
-        assert run(["import", "-", "--database", "x", "--dry-run", "--cluster", "127.0.0.1:1"]) == code
+        assert run(["import", "-", "--database", "x", "--dry-run", *NO_CLUSTER]) == code
     out, err = capsys.readouterr()
     assert "13 records" in out
     assert "standard input is truncated: unexpected end of file at byte 3000" in err
@@ -154,7 +155,7 @@ def test_interrupted_import_reports_its_outcome(
 
 def test_a_dry_run_reports_and_then_fails(capsys: pytest.CaptureFixture[str]) -> None:
     path = ROOT / "tests" / "compat" / "interop" / "cases" / "empty-text-in-integer-index.json"
-    arguments = ["import", str(path), "--database", "x", "--dry-run", "--cluster", "127.0.0.1:1", "--output", "json"]
+    arguments = ["import", str(path), "--database", "x", "--dry-run", *NO_CLUSTER, "--output", "json"]
     assert run(arguments) == UnfitRecordInExport.exit_code
     out, err = capsys.readouterr()
     assert json.loads(out.splitlines()[-1])["error"] == json.loads(err)["reason"] == "UNFIT_RECORD_IN_EXPORT"

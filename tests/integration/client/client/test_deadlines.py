@@ -134,6 +134,7 @@ async def test_call_to_a_server_that_never_accepts_is_known_not_to_be_applied() 
         async with AsyncCoordinator(f"127.0.0.1:{port}", timeout=0.5) as coordinator:
             with pytest.raises(NoAnswer, match="within 500 ms: timed out"):
                 await coordinator.policies.delete("nightly")
+        server.close_clients()
 
 
 async def test_refused_connection_is_not_reported_as_a_timeout() -> None:

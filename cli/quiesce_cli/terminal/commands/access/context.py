@@ -104,10 +104,9 @@ def add_context(
             "Add --ca FILE or --verify-host, or --insecure if the cluster does not use TLS."
         )
 
-    token = previous.token if previous and _may_keep_token(previous, context) else ""
-    has_other_servers = previous is not None and not (
-        _may_keep_token(previous, context) or previous.has_hosts(f"{cluster},{coordinator}")
-    )
+    keeps_token = previous is not None and _may_keep_token(previous, context)
+    token = previous.token if previous and keeps_token else ""
+    has_other_servers = previous is not None and not (keeps_token or previous.has_hosts(f"{cluster},{coordinator}"))
     credentials = Credentials(ca=context.ca, token=token, insecure=insecure, verify_host=context.verify_host)
     uses_ca_key = False
     if previous and previous.uses_ca_key and previous.ca == str(ca):
