@@ -148,7 +148,8 @@ test-client-versions: build group-test ## Test the client with the oldest depend
 	@rm -rf $(CLIENT_PACKAGES)
 	@sed -nE 's/.*"grpcio(>=[0-9.]+)".*/grpcio-health-checking\1\ngrpcio-reflection\1/p' client/pyproject.toml | \
 		$(UV) pip install --target $(CLIENT_PACKAGES) --resolution $(RESOLUTION) -r client/pyproject.toml -r -
-	@CLIENT_PACKAGES=$(CURDIR)/$(CLIENT_PACKAGES) $(PYTEST) $(CLIENT_TESTS) -m "not long" -n 4 $(OPTIONS)
+	@CLIENT_PACKAGES=$(CURDIR)/$(CLIENT_PACKAGES) $(PYTEST) $(CLIENT_TESTS) -n 4 \
+		-k "not for_long and not beside_a_busy_process" $(OPTIONS)
 
 # Each version gets an environment of its own, which takes all other packages from .venv.
 COMPLETION_QUEUE_TESTS := tests/e2e/security/test_transports.py tests/e2e/floods/test_call_floods.py
@@ -162,7 +163,7 @@ test-grpcio: install-minio ## Test the client and the server's completion queue 
 		grep -o '"grpcio[^"]*"' core/pyproject.toml | tr -d '"' | \
 			$(UV) pip install --python $$environment --resolution $$resolution --requirements -; \
 		echo "import site; site.addsitedir('$$packages')" >$$(echo $$environment/lib/*/site-packages)/base.pth; \
-		$$environment/bin/python -m pytest $(COMPLETION_QUEUE_TESTS) -m "not long" $(OPTIONS); \
+		$$environment/bin/python -m pytest $(COMPLETION_QUEUE_TESTS) -k "not default-timeouts" $(OPTIONS); \
 	done
 
 .PHONY: kubernetes

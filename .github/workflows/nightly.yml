@@ -31,9 +31,10 @@ jobs:
           - .venv/bin/python -m tests.robustness crashes
           - .venv/bin/python -m tests.robustness simulation --count 10000
           - .venv/bin/python -m tests.robustness backup-histories
-          - .venv/bin/python -m tests.robustness undos
-          - .venv/bin/python -m tests.robustness slow-networks
+          - .venv/bin/python -m tests.robustness undos --seed $GITHUB_RUN_ID
+          - .venv/bin/python -m tests.robustness slow-networks --seed $GITHUB_RUN_ID
           - .venv/bin/python -m tests.robustness disk-damage
+          - .venv/bin/python -m tests.robustness disk-damage --seed $GITHUB_RUN_ID
           - .venv/bin/python -m tests.robustness costly-requests --minutes 10
           - .venv/bin/python -m tests.robustness chaos --minutes 30
           - .venv/bin/python -m tests.robustness chaos --minutes 15 --standby

@@ -167,7 +167,7 @@ class _Quiesce(_System):
         for address in addresses.values():
             create_repository(address, {"cluster": key}, clock_ms())
         options = {"repositories": ",".join(f"{name}={address}" for name, address in addresses.items())}
-        self._cluster = Cluster(self._directory / "cluster", size=1, coordinator_options=options)
+        self._cluster = Cluster(self._directory / "cluster", size=1, coordinator_options=options, stable_leader=False)
         # The default repository stays unused, but it must accept the same key.
         create_repository(str(self._cluster.repository), {"cluster": key}, clock_ms())
         self._cluster.start()

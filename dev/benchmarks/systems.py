@@ -160,7 +160,9 @@ class QuiesceSystem:
         """Restore a backup into one new node, read a record from it, and return the seconds until then."""
         began = time.perf_counter()
         options = {"repository": self._repository}
-        new = Cluster(self._directory / "restored", size=1, await_restore=True, coordinator_options=options)
+        new = Cluster(
+            self._directory / "restored", size=1, await_restore=True, coordinator_options=options, stable_leader=False
+        )
         try:
             await asyncio.to_thread(_restore_quiesce, new, backup.name)
             async with AsyncClient(new.addresses, timeout=TIMEOUT_S) as client:

@@ -49,6 +49,10 @@ def test_help_shows_the_docstring_of_the_suite(name, capsys):
         ("chaos --recovery-points 0 --only bucket", "'bucket' selects nothing"),
         ("crashes --only learner --only misspelled", "'misspelled' selects nothing"),
         ("crashes --storm --only learner", "do not apply to --storm"),
+        ("crashes --seed=3", "--seed has no effect unless --count"),
+        ("simulation --trace --jobs 2", "--jobs has no effect"),
+        ("fuzz --input README.md --minutes 1", "--minutes has no effect"),
+        ("costly-requests --goal 5", "must be below 5 s"),
         ("undos --only misspelled", "selects nothing"),
         ("fuzz --only misspelled", "selects nothing"),
         ("mutants --only misspelled", "selects nothing"),
@@ -80,7 +84,9 @@ def test_each_crash_has_its_own_name():
 def test_advice_repeats_the_options_and_the_random_seed():
     options = parse("chaos", "--standby", "--minutes", "15", "--only", "kill one", "--only", "slow")
     command = options.format_advice().partition(COMMAND)[2]
-    assert parse(*shlex.split(command)) == options
+    repeated = parse(*shlex.split(command))
+    assert (repeated.seed, repeated.standby, repeated.minutes) == (options.seed, True, 15)
+    assert repeated.only == ["kill one", "slow"]
 
 
 def test_mutants_name_valid_commands():

@@ -10,6 +10,9 @@ from dev.harness.cluster import set_variables, use_test_certificate
 from dev.harness.daemon import Daemon
 from dev.harness.launcher import Launcher
 
+# `prepare_daemons` points TMPDIR to a directory that it deletes.
+_TEMPORARY_ROOT = tempfile.gettempdir()
+
 
 @contextlib.contextmanager
 def prepare_daemons(**variables: str) -> Iterator[Path]:
@@ -35,7 +38,7 @@ def prepare_daemons(**variables: str) -> Iterator[Path]:
 @contextlib.contextmanager
 def keep_directory_on_failure(name: str) -> Iterator[Path]:
     """Yield a new directory for a cluster. If the block fails, the directory stays, and the exception names it."""
-    directory = Path(tempfile.mkdtemp(prefix=f"quiesce-{name}-"))
+    directory = Path(tempfile.mkdtemp(prefix=f"quiesce-{name}-", dir=_TEMPORARY_ROOT))
     try:
         yield directory
     except Exception as error:

@@ -37,9 +37,15 @@ class Options(argparse.Namespace):
     only: list[str] | None
     max_failures: int | None
 
-    def __init__(self, suite_name: str, defaults: Mapping[str, object]) -> None:
+    def __init__(self, suite_name: str, defaults: Mapping[str, object], arguments: Sequence[str]) -> None:
         self.suite_name = suite_name
         self._defaults = defaults
+        self._given_flags = {argument.partition("=")[0] for argument in arguments}
+
+    def refuse(self, name: str, *, unless: str) -> None:
+        """Raise WrongOptions if the user has given this option, which would have no effect."""
+        if _format_flag(name) in self._given_flags:
+            raise WrongOptions(f"{_format_flag(name)} has no effect unless {unless}")
 
     @property
     def seeds(self) -> range:
@@ -64,7 +70,9 @@ class Options(argparse.Namespace):
         """Return the names that `--only` selects, or with `--count` a sample of them that `--seed` determines."""
         selected = self.select(names)
         if self.count is None:
+            self.refuse("seed", unless="--count asks for a sample")
             return selected
+        print(f"The sample has the seed {self.seed}.")
         return Random(self.seed).sample(selected, min(self.count, len(selected)))
 
     def format_arguments(self, **changes: object) -> list[str]:
@@ -121,7 +129,7 @@ class Suite:
 
 def parse_options(parser: argparse.ArgumentParser, suite_name: str, arguments: Sequence[str]) -> Options:
     """Return the options, with a random seed if there is none. Exits if an argument is wrong."""
-    options = parser.parse_args(arguments, Options(suite_name, defaults=vars(parser.parse_args([]))))
+    options = parser.parse_args(arguments, Options(suite_name, vars(parser.parse_args([])), arguments))
     if getattr(options, "seed", 0) is None:
         options.seed = secrets.randbits(32)
     return options

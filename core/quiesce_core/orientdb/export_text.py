@@ -436,8 +436,8 @@ def _get_default_and_regexp(prop: PropertyDefinition) -> dict[str, str]:
 def _matches_imported_index(index: IndexDefinition, imported: ExportedIndex) -> bool:
     """Return whether `index` is still the index that was imported, rather than a different one with the same name."""
     if not index.maintained:
-        # Only imports create unmaintained indexes. Compare just the type, because an earlier version of Quiesce may
-        # have filled in different defaults.
+        # Only imports create unmaintained indexes. Compare just the type, because the stored definition has the
+        # defaults of the release that imported it.
         return not imported.definition.maintained and index.type == imported.definition.type
 
     # Before comparing, copy over the attributes that may legitimately differ from the file.

@@ -120,6 +120,7 @@ def _restore(source: _Source, directory: Path, workers: int) -> dict[str, float]
         directory,
         size=1,
         await_restore=True,
+        stable_leader=False,
         node_options={"restore-workers": str(workers)},
         coordinator_options={"repository": str(source.repository)},
     )

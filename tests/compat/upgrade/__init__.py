@@ -1,4 +1,4 @@
-"""Exchanges the nodes of a running cluster between versions, in both directions."""
+"""Records a site of each release, and exchanges the nodes of a running cluster between versions."""
 
 import os
 

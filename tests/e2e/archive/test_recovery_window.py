@@ -265,7 +265,7 @@ def test_copy_repairs_itself_and_damage_affects_only_dependent_restores(tmp_path
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("coordinator_survives", [pytest.param(False, marks=pytest.mark.long), True])
+@pytest.mark.parametrize("coordinator_survives", [False, True])
 @pytest.mark.promise("P17", fault="all disks are rolled back")
 def test_rolled_back_disks_stop_backups_until_the_loss_is_accepted(tmp_path: Path, coordinator_survives: bool) -> None:
     with open_shop(tmp_path) as shop:

@@ -105,7 +105,7 @@ def read_numbers(site: Production, target: str) -> set[int]:
 
 @pytest.mark.long
 @pytest.mark.promise("P29", fault="all daemons are killed at random moments")
-@pytest.mark.parametrize("kills", [1, pytest.param(12, marks=pytest.mark.long)])
+@pytest.mark.parametrize("kills", [1, 12])
 def test_returned_calls_survive_the_loss_of_all_daemons(production: Production, kills: int) -> None:
     site = production
     turn_on_in_production(site)

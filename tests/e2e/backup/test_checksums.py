@@ -52,7 +52,7 @@ def add_people(client: Client, first: int, count: int) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("bug", [forget_stamps, pytest.param(reuse_changed_pages, marks=pytest.mark.long)])
+@pytest.mark.parametrize("bug", [forget_stamps, reuse_changed_pages])
 @pytest.mark.promise("P5", fault="a bug in the nodes")
 def test_backup_is_correct_despite_bug_in_stamps_or_base(tmp_path: Path, bug: Callable[[], None]) -> None:
     with cluster_with(tmp_path, bug) as cluster, cluster.client() as client:

@@ -88,7 +88,7 @@ def test_file_is_uploaded_and_recovered_through_the_follower(cluster: Cluster, t
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("fault", ["killed", pytest.param("suspended", marks=pytest.mark.long)])
+@pytest.mark.parametrize("fault", ["killed", "suspended"])
 def test_calls_to_the_follower_survive_the_loss_of_the_leader(cluster: Cluster, fault: str) -> None:
     token = create_token(cluster, fault, "backup")
     leader = cluster.coordinators[find_leading_coordinator(cluster)]

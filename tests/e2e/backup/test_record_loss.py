@@ -55,7 +55,7 @@ def wait_for_snapshots(repositories: list[Path], snapshot_ids: set[str]) -> None
     "options",
     [
         pytest.param((), id="snapshots", marks=pytest.mark.extended),
-        pytest.param(("--continuous", "1h"), id="continuous", marks=pytest.mark.long),
+        pytest.param(("--continuous", "1h"), id="continuous"),
     ],
 )
 def test_last_good_snapshot_survives_and_brings_the_records_back(tmp_path: Path, options: tuple[str, ...]) -> None:

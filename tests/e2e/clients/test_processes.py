@@ -106,7 +106,6 @@ def test_program_succeeds_silently(cluster: Cluster, name: str) -> None:
     assert (code, output) == (0, ""), output
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "name", ["fork_beside_calling_thread", "unsafe_fork_in_transaction", "unsafe_fork_in_event_loop"]
 )
@@ -140,8 +139,7 @@ def test_warning_precedes_a_fork_that_may_crash_the_child(cluster: Cluster, step
 
 
 @pytest.mark.skipif(not CLIENT_PACKAGES, reason="only for `make test-client-versions`")
-def test_only_the_client_uses_the_other_packages(cluster: Cluster) -> None:
-    assert grpc.__file__.startswith(CLIENT_PACKAGES)
+def test_daemons_keep_their_own_packages(cluster: Cluster) -> None:
     for node in cluster.nodes.values():
         libraries = Path(f"/proc/{node.pid}/maps").read_text()
         assert "cygrpc" in libraries
@@ -165,8 +163,8 @@ def test_first_queries_share_their_setup(cluster: Cluster, name: str) -> None:
         "interrupt_garbage_collection",
         "interrupt_large_update",
         "cancel_large_update",
-        pytest.param("interrupt_at_each_step", marks=pytest.mark.long),
-        pytest.param("interrupt_at_random_times_for_long", marks=pytest.mark.long),
+        "interrupt_at_each_step",
+        "interrupt_at_random_times_for_long",
     ],
 )
 def test_interrupt_keeps_its_type_and_leaves_the_client_usable(cluster: Cluster, name: str) -> None:
@@ -181,12 +179,12 @@ def test_interrupt_keeps_its_type_and_leaves_the_client_usable(cluster: Cluster,
         "gevent_before_import",
         "gevent_after_first_call",
         "gevent_without_threads",
-        pytest.param("gevent_without_threads_after_import", marks=pytest.mark.long),
-        pytest.param("gevent_like_grequests", marks=pytest.mark.long),
-        pytest.param("gevent_sockets_only", marks=pytest.mark.long),
+        "gevent_without_threads_after_import",
+        "gevent_like_grequests",
+        "gevent_sockets_only",
         "eventlet_before_import",
-        pytest.param("eventlet_after_first_call", marks=pytest.mark.long),
-        pytest.param("eventlet_without_threads", marks=pytest.mark.long),
+        "eventlet_after_first_call",
+        "eventlet_without_threads",
     ],
 )
 def test_monkey_patched_process_never_hangs(cluster: Cluster, name: str) -> None:

@@ -54,7 +54,7 @@ def run_command(cluster: Cluster, host: IsolatedHost, command: str) -> str:
 
 @pytest.mark.long
 @pytest.mark.promise("P28", fault="the client's link has 2 Mbit/s")
-@pytest.mark.parametrize("megabytes", [3, pytest.param(20, marks=pytest.mark.long)])
+@pytest.mark.parametrize("megabytes", [3, 20])
 def test_import_on_a_slow_link_sends_each_record_once(
     cluster: Cluster, distant_host: IsolatedHost, tmp_path: Path, megabytes: int
 ) -> None:

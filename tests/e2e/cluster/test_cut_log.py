@@ -98,7 +98,7 @@ def test_state_transfer_does_not_overwrite_the_lost_writes(cluster: Cluster) -> 
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("is_noticed", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.parametrize("is_noticed", [False, True])
 def test_node_with_lost_writes_stops_and_keeps_them(cluster: Cluster, is_noticed: bool) -> None:
     elect_leader_without_last_writes(cluster, is_noticed=is_noticed)
     cluster.nodes[1].start()

@@ -34,9 +34,7 @@ def shim(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    ("fault", "verdict"), [pytest.param("delay", "is slow", marks=pytest.mark.long), ("hang", "is not responding")]
-)
+@pytest.mark.parametrize(("fault", "verdict"), [("delay", "is slow"), ("hang", "is not responding")])
 def test_leader_with_slow_disk_is_named_and_avoided(
     tmp_path: Path, shim: Path, monkeypatch: pytest.MonkeyPatch, fault: str, verdict: str
 ) -> None:
@@ -75,9 +73,9 @@ def test_leader_with_slow_disk_is_named_and_avoided(
     ("rule", "flushes", "named"),
     [
         ("sync /raft/ .log", False, "fdatasync"),
-        pytest.param("write /raft/ .log", False, "write", marks=pytest.mark.long),
-        pytest.param("sync /store- .log", True, "/store-", marks=pytest.mark.long),
-        pytest.param("sync /store- .sst", True, "/store-", marks=pytest.mark.long),
+        ("write /raft/ .log", False, "write"),
+        ("sync /store- .log", True, "/store-"),
+        ("sync /store- .sst", True, "/store-"),
     ],
     ids=["fsync of the log", "write to the log", "fsync of the WAL", "fsync of a table"],
 )

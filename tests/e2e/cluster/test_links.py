@@ -44,7 +44,7 @@ def list_terms(cluster: LinkedCluster, client: Client) -> list[int]:
     [
         # The write needs 9 s, so it outlasts even the election timeout that a busy machine needs.
         pytest.param(True, 1.8, MEBIBYTE, 1, id="sample", marks=pytest.mark.extended),
-        pytest.param(False, 50, BATCH_BYTES, 10, id="largest", marks=pytest.mark.long),
+        pytest.param(False, 50, BATCH_BYTES, 10, id="largest"),
     ],
 )
 def test_large_writes_on_slow_links_cause_no_election(

@@ -18,8 +18,8 @@ UNSHARE = ["unshare", "--user", "--map-root-user", "--net", "--mount", "--pid", 
     "scenario",
     [
         "restart_daemons",
-        pytest.param("create_and_grow_cluster", marks=pytest.mark.long),
-        pytest.param("reach_bucket", marks=pytest.mark.long),
+        "create_and_grow_cluster",
+        "reach_bucket",
     ],
 )
 def test_cluster_works_with_a_dead_name_server(scenario: str, tmp_path: Path) -> None:

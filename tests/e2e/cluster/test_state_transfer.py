@@ -202,7 +202,7 @@ def make_leader(client: Client, node: int) -> None:
 @pytest.mark.promise("P27", fault="the leader changes three times while a node receives the store")
 @pytest.mark.parametrize(
     ("megabytes", "transfer_s"),
-    [(8, 12), pytest.param(100, 60, marks=pytest.mark.long)],
+    [(8, 12), (100, 60)],
 )
 def test_replacement_receives_one_store_despite_three_elections(
     tmp_path: Path, megabytes: int, transfer_s: int
@@ -391,7 +391,7 @@ def wait_until_only_node_1_is_repaired(cluster: Cluster, client: Client) -> None
 @pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.promise("P24", fault="a table of the leader is damaged, and a follower needs a copy of the store")
-@pytest.mark.parametrize("event", ["replacement", pytest.param("absence", marks=pytest.mark.long)])
+@pytest.mark.parametrize("event", ["replacement", "absence"])
 def test_flipped_bit_on_the_leader_is_repaired_instead_of_copied(tmp_path: Path, event: str) -> None:
     options = {"log-retention": "1MiB", "log-format": "json"}
     with Cluster(tmp_path, node_options=options) as cluster, cluster.client(timeout_s=60) as client:

@@ -4,7 +4,7 @@ The calls are written as HTTP/2 frames, because a gRPC client in Python is slowe
 With `SOAK_CALLS=1000000`, the test for leaks is a soak test of about ten minutes. Pass `-s` to see its measurements.
 
 A flood does cause an election if the leader gets only a fraction of a core, as docs/limits.md explains. These tests
-therefore run one after another, and their folder is a part of its own in `make test-long`.
+therefore run one after another, and `make test-long` runs no other folder beside theirs.
 """
 
 import asyncio
@@ -207,7 +207,7 @@ async def test_cancelled_expired_and_reset_calls_leak_nothing(tmp_path: Path) ->
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("node_options", "flood_s"),
-    [({"election-timeout": "2s"}, 5), pytest.param({}, 30, marks=pytest.mark.long)],
+    [({"election-timeout": "2s"}, 5), ({}, 30)],
     ids=["brief", "default-timeouts"],
 )
 @pytest.mark.timeout(300)

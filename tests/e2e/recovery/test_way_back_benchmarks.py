@@ -16,10 +16,10 @@ pytestmark = pytest.mark.timeout(600)
     "case",
     [
         "small-undo",
-        pytest.param("recover", marks=pytest.mark.long),
-        pytest.param("restore-points", marks=pytest.mark.long),
-        pytest.param("live-diff", marks=pytest.mark.long),
-        pytest.param("large-undo", marks=pytest.mark.long),
+        "recover",
+        "restore-points",
+        "live-diff",
+        "large-undo",
     ],
 )
 def test_benchmark_measures_all_its_goals(case: str, tmp_path: Path) -> None:

@@ -291,7 +291,7 @@ def run_attack(attack: Attack, methods: dict[str, list[str]], begun: Event) -> N
 @pytest.mark.long
 @pytest.mark.parametrize(
     "attack",
-    [*ATTACKS, *(pytest.param(attack, marks=pytest.mark.long) for attack in LONG_ATTACKS)],
+    [*ATTACKS, *LONG_ATTACKS],
     ids=lambda attack: attack.__name__,
 )
 @pytest.mark.promise("P13", fault="hostile requests")

@@ -17,7 +17,7 @@ from quiesce_core.schema import write_budget
 from quiesce_node.state import commands
 from tests.robustness.costly_requests.cases import GROUPS, KNOWN_CASES, READS, Case
 from tests.robustness.costly_requests.graph_cases import KNOWN_GRAPH_CASES, GraphCase
-from tests.robustness.suite import ExitCode, Options, Suite, positive_number
+from tests.robustness.suite import ExitCode, Options, Suite, WrongOptions, positive_number
 from tests.support.nodes.changes import set_change_log
 from tests.support.nodes.entries import Replica, entry
 from tests.support.nodes.records_node import FakeCallContext, FakeRecordsNode, InlineExecutor
@@ -128,6 +128,8 @@ def _add_options(parser: argparse.ArgumentParser) -> None:
 
 def _run(options: Options) -> ExitCode:
     """Measure the known cases, then search until the time is over."""
+    if options.goal >= _PATIENCE_S:
+        raise WrongOptions(f"--goal must be below {_PATIENCE_S:g} s, after which a request is given up")
     print(f"costly-requests: seed {options.seed}")
     signal.signal(signal.SIGPROF, _give_up)
     rng = random.Random(options.seed)

@@ -61,7 +61,7 @@ class CrashHarness:
             coordinators=coordinators,
             node_options={"change-log-limit": str(CHANGE_LOG_BYTES)} if small_change_log else {},
             coordinator_options={"lease": f"{LEASE_S:g}s", "stall-timeout": "30s"} if short_timeouts else {},
-            stable_leader=False,
+            stable_leader=not short_timeouts,
         )
         for number, coordinator in enumerate(self.cluster.coordinators):
             coordinator.arguments += ["--spool-directory", str(directory / f"spool-{number}")]

@@ -45,13 +45,19 @@ def _run_series(cases: Iterator[Case], report: Report[Case]) -> None:
 async def _run_on_new_cluster(cases: Iterator[Case], report: Report[Case], directory: Path) -> None:
     """Run the cases, and check the archive. A wrong archive counts as a failure of the last case."""
     first_case = next(cases)
+    seeds = []
     async with start_scenario(directory, first_case.seed) as scenario:
         for case in itertools.chain([first_case], cases):
+            seeds.append(case.seed)
             began_s = time.monotonic()
             outcome_name = (await scenario.run_case(case)).name.lower()
             remark = f"Seed {case.seed}, {time.monotonic() - began_s:.0f} s: {case}: {outcome_name}"
             report(CaseResult(case, Counter([outcome_name]), remark))
-        await scenario.check_archive()
+        try:
+            await scenario.check_archive()
+        except Exception as error:
+            error.add_note(f"Any case on this cluster may have spoiled the archive. Their seeds are {seeds}.")
+            raise
 
 
 def _read_outcome(result: CaseResult[Case]) -> Outcome:

@@ -25,6 +25,8 @@ def _add_options(parser: argparse.ArgumentParser) -> None:
 
 def _run(options: Options) -> ExitCode:
     targets = options.select(TARGETS)
+    if options.input:
+        options.refuse("minutes", unless="you leave out --input")
     if options.input and not options.input.is_file():
         raise WrongOptions(f"--input {options.input} is not a file")
     if not (_RUNTIME.exists() and driver.LIBRARY.exists()):

@@ -19,13 +19,14 @@ def _add_options(parser: argparse.ArgumentParser) -> None:
 
 def _run(options: Options) -> ExitCode:
     if options.trace:
+        options.refuse("jobs", unless="you leave out --trace")
         options.jobs = 1
     summary = Summary(options)
     summary.run_cases(
         f"{format_seeds(options.seeds)}, {options.steps} steps each",
         partial(_simulate_seeds, steps=options.steps, is_traced=options.trace),
         options.seeds,
-        lambda seed: select_seed(seed) | {"trace": True},
+        lambda seed: select_seed(seed) | {"trace": True, "jobs": None},
     )
     return summary.finish()
 
