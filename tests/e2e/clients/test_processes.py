@@ -43,7 +43,6 @@ PYTHON_OPTIONS = ("-X", "faulthandler", "-W", "ignore:This process:DeprecationWa
 # Use EXIT_TEST_PROGRAMS=1000 after an upgrade of gRPC or a change of the client's shutdown. Run that alone, because it
 # occupies two cores for about half an hour, and makes other scenarios time out.
 LONG_RUN_PROGRAMS = int(os.environ.get("EXIT_TEST_PROGRAMS", "100"))
-LONG_RUN_MARKS = (pytest.mark.long, pytest.mark.timeout(3_600))
 HANG_S = 50
 
 
@@ -200,13 +199,14 @@ def test_calls_and_timeouts_survive_a_faked_clock(cluster: Cluster, name: str) -
 
 
 @pytest.mark.long
+@pytest.mark.timeout(3_600)
 @pytest.mark.parametrize(
     ("version", "count"),
     [
         pytest.param("3.14", len(EXIT_PROGRAMS), id="sample"),
         pytest.param("3.15", len(EXIT_PROGRAMS), id="sample on the newest"),
-        pytest.param("3.14", LONG_RUN_PROGRAMS, id="oldest", marks=LONG_RUN_MARKS),
-        pytest.param("3.15", LONG_RUN_PROGRAMS, id="newest", marks=LONG_RUN_MARKS),
+        pytest.param("3.14", LONG_RUN_PROGRAMS, id="oldest"),
+        pytest.param("3.15", LONG_RUN_PROGRAMS, id="newest"),
     ],
 )
 def test_programs_exit_without_close_beside_a_busy_process(cluster: Cluster, version: str, count: int) -> None:

@@ -1,7 +1,7 @@
 """No request stops a cluster: while hostile calls reach every method of every service, other clients are served.
 
 The methods are found by reflection, so a new one is covered automatically. A kind of hostile request is a function in
-`ATTACKS` or `LONG_ATTACKS`.
+`ATTACKS`.
 """
 
 import asyncio
@@ -257,8 +257,7 @@ def message(data: bytes) -> bytes:
     return b"\0" + struct.pack("!I", len(data)) + data
 
 
-ATTACKS = [idle_connections, empty_elements]
-LONG_ATTACKS = [idle_connections_for_metrics, calls_without_request, half_requests]
+ATTACKS = [idle_connections, empty_elements, idle_connections_for_metrics, calls_without_request, half_requests]
 
 
 @contextlib.contextmanager
@@ -289,11 +288,7 @@ def run_attack(attack: Attack, methods: dict[str, list[str]], begun: Event) -> N
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    "attack",
-    [*ATTACKS, *LONG_ATTACKS],
-    ids=lambda attack: attack.__name__,
-)
+@pytest.mark.parametrize("attack", ATTACKS, ids=lambda attack: attack.__name__)
 @pytest.mark.promise("P13", fault="hostile requests")
 async def test_other_clients_are_served(attack: Attack, cluster: Cluster, methods: dict[str, list[str]]) -> None:
     others = Others(cluster)
