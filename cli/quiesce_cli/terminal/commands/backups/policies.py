@@ -9,7 +9,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import click
 
-from quiesce.errors import FileUnusable, InvalidPolicy, QuiesceError, RetentionNotConfirmed
+from quiesce.errors import FileUnusable, InvalidPolicy, QuiesceError
 from quiesce.limits import DEFAULT_MAX_LOSS_PERCENT
 from quiesce.rpc.conversion import to_protos
 from quiesce.text import (
@@ -26,6 +26,7 @@ from quiesce_cli.json_forms import format_enum
 from quiesce_cli.schedule_text import format_schedule
 from quiesce_cli.terminal.clients import connect_coordinator
 from quiesce_cli.terminal.commands.backups.backup import add_backup_options
+from quiesce_cli.terminal.commands.backups.confirmation import call_with_confirmation
 from quiesce_cli.terminal.commands.backups.protection import report_protection, wait_for_protection_option
 from quiesce_cli.terminal.completion import complete_policies
 from quiesce_cli.terminal.encodings import decode_argument
@@ -204,24 +205,8 @@ def create_policy(output: Output, /, name: str, coordinator: str, wait: bool, **
     if "cron" not in settings and "every" not in settings:
         raise click.UsageError("A policy needs a schedule, for example --every 1d or --cron '30 2 * * *'.")
     policies = connect_coordinator(coordinator).policies
-    policy = _call_with_confirmation(output, partial(policies.create, name, **settings)).proto
+    policy = call_with_confirmation(output, partial(policies.create, name, **settings)).proto
     _print_changed_policy(output, policy, "created", report_protection(output, coordinator, policy, wait=wait))
-
-
-def _call_with_confirmation[Result](
-    output: Output, change: Callable[..., Result], print_preview: Callable[[], None] | None = None
-) -> Result:
-    """Make a change of policies. If the coordinator replies that it weakens one, ask the user and repeat it."""
-    try:
-        return change(confirm=False)
-    except RetentionNotConfirmed as error:
-        loss = error.fields["loss"]
-    if output.confirmed:
-        output.print_message(f"Warning: {loss}")
-    elif print_preview is not None:
-        print_preview()
-    output.confirm_change(lambda: loss)
-    return change(confirm=True)
 
 
 def _print_policy(output: Output, policy: Policy, text: str, **extra: object) -> None:
@@ -302,7 +287,7 @@ def update_policy(
         raise click.UsageError("Nothing to change. Specify at least one setting, or --pause or --resume.")
 
     policies = connect_coordinator(coordinator).policies
-    policy = _call_with_confirmation(output, partial(policies.update, name, paused=pause, **settings)).proto
+    policy = call_with_confirmation(output, partial(policies.update, name, paused=pause, **settings)).proto
     verbs = ["changed"] if settings else []
     if pause is not None:
         verbs.append("paused" if pause else "resumed")
@@ -349,7 +334,7 @@ def apply_policies(output: Output, path: Path, dry_run: bool, wait: bool, coordi
                 output.print_message("\n".join(format_differences(change.previous, change.policy.spec)))
 
     try:
-        changes = to_protos(_call_with_confirmation(output, apply, print_differences))
+        changes = to_protos(call_with_confirmation(output, apply, print_differences))
     except QuiesceError as error:
         if not isinstance(error, InvalidPolicy):
             raise

@@ -3,16 +3,18 @@
 import shlex
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from functools import partial
 
 import click
 
-from quiesce.errors import DamagedObject, QuiesceError, RetentionNotConfirmed, UnknownSnapshot
+from quiesce.errors import DamagedObject, QuiesceError, UnknownSnapshot
 from quiesce.rpc.conversion import to_protos
 from quiesce.text import clock_ms, escape_to_single_line, format_age, format_amount, format_size, format_time
 from quiesce.v1.retention_pb2 import ApplyRetentionResponse, RetentionDecision
 from quiesce.v1.snapshot_records_pb2 import ReadableSnapshot
 from quiesce.v1.snapshots_pb2 import OtherSnapshots, SnapshotSummary
 from quiesce_cli.terminal.clients import connect_coordinator
+from quiesce_cli.terminal.commands.backups.confirmation import call_with_confirmation
 from quiesce_cli.terminal.commands.backups.diff import run_diff
 from quiesce_cli.terminal.commands.backups.snapshot_save import save_snapshot_command
 from quiesce_cli.terminal.completion import complete_policies, complete_snapshots
@@ -324,12 +326,7 @@ def unpin_snapshot_command(output: Output, snapshot_id: str, source: Source) -> 
     route = open_route(source)
     # Resolve the name only once, so that the snapshot that the user confirms is the one that is unpinned.
     snapshot_id = route.find_id(snapshot_id)
-    try:
-        result = route.unpin(snapshot_id, confirm=output.confirmed)
-    except RetentionNotConfirmed as error:
-        loss = error.fields["loss"]
-        output.confirm_change(lambda: loss)
-        result = route.unpin(snapshot_id, confirm=True)
+    result = call_with_confirmation(output, partial(route.unpin, snapshot_id))
 
     outcome = "is no longer pinned" if result.pins else "was not pinned"
     lines = [f"Snapshot {snapshot_id} {outcome}."]
