@@ -37,6 +37,7 @@ from quiesce.limits import INDEX_PAGE_ENTRIES, INDEX_RANGES, MESSAGE_BYTES
 from quiesce.locks import InterruptSafeLock
 from quiesce.records import RID, RawRecord, arguments, encode_key
 from quiesce.records.schema import Schema
+from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.sql.database_access import DatabaseView, IndexPage, ScannedRecord
 from quiesce.sql.execution import StatementResult, WriteStatement, run_command
 from quiesce.sql.parsing.parameters import Parameters
@@ -485,8 +486,8 @@ class ClientView(DatabaseView):
 
 def build_get_request(rids: Sequence[RID]) -> records_pb2.GetRequest:
     """Return the request for the records with the given ids. It lacks the database."""
-    # OrientDB uses `#-1:-1` for a link without a target.
-    ids = [rid.to_proto() for rid in rids if rid.cluster >= 0 and rid.position >= 0]
+    # Other ids name no record, and may not fit into the message. OrientDB uses `#-1:-1` for a link without a target.
+    ids = [rid.to_proto() for rid in rids if 0 <= rid.cluster <= MAX_CLUSTER_ID and 0 <= rid.position <= MAX_POSITION]
     return records_pb2.GetRequest(ids=ids, max_response_bytes=MESSAGE_BYTES)
 
 
