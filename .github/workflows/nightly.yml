@@ -19,6 +19,7 @@ jobs:
       matrix:
         command:
           - make test-long
+          - env FLOOD_S=60 make test-long PARTS=floods
           - make kubernetes
           - make test-exhaustive
           - make coverage

@@ -14,8 +14,21 @@ import pytest
 from dev.harness.paths import ROOT
 
 # Raise a number here if one part of that area takes too long.
-_PART_COUNTS = {"cluster": 3, "conditions": 3, "deployment": 2, "floods": 3, "monitoring": 3, "recovery": 3}
-_UPGRADE_TESTS = "tests/e2e/cluster/test_upgrades.py"
+_PART_COUNTS = {
+    "clients": 2,
+    "cluster": 3,
+    "conditions": 3,
+    "deployment": 2,
+    "floods": 3,
+    "monitoring": 3,
+    "recovery": 3,
+    "security": 2,
+}
+# These files are parts of their own.
+_FILES_BY_PART = {
+    "clients-large-records": "tests/e2e/clients/test_large_records.py",
+    "upgrade": "tests/e2e/cluster/test_upgrades.py",
+}
 _PYTEST = ["-m", "pytest", "-p", "tests.support.long_parts", "-m", "long", "-n", "4", "--durations=10"]
 
 
@@ -34,10 +47,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 def list_parts() -> dict[str, list[str]]:
     """Return the arguments of Python for each part."""
     folders = sorted({path.parent.relative_to(ROOT) for path in (ROOT / "tests" / "e2e").rglob("test_*.py")})
+    ignored_files = [f"--ignore={file}" for file in _FILES_BY_PART.values()]
     paths_by_area = {
         "unit": ["tests/unit", "tests/integration"],
-        **{folder.name: [str(folder), f"--ignore={_UPGRADE_TESTS}"] for folder in folders},
-        "upgrade": [_UPGRADE_TESTS],
+        **{folder.name: [str(folder), *ignored_files] for folder in folders},
+        **{name: [file] for name, file in _FILES_BY_PART.items()},
         "interop": ["tests/compat/interop"],
     }
     parts = {}

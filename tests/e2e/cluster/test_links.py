@@ -6,62 +6,11 @@ import pytest
 
 from dev.harness.links import LinkedCluster
 from dev.harness.waiting import until
-from quiesce import Client, create
 from quiesce.errors import MembershipChangeRefused, NodeCannotLead
-from quiesce.limits import BATCH_BYTES, MEBIBYTE
-from quiesce.records import encode_document
+from quiesce.limits import MEBIBYTE
+from tests.support.e2e.large_writes import create_pages, wait_until_replicated, write_pages
 
 pytestmark = pytest.mark.timeout(600)
-RECORD_BYTES = 64 << 10
-# The JSON syntax and the field names take the rest of the record.
-BODY = encode_document({"@class": "Page", "text": "x" * (RECORD_BYTES - 64)})
-
-
-def create_pages(client: Client) -> None:
-    client.create_database("pages")
-    client.database("pages").create_class("Page")
-
-
-def write_pages(client: Client, size: int) -> None:
-    """Write `size` bytes in one transaction, which becomes one log entry."""
-    client.database("pages").write([create(BODY, class_name="Page")] * (size // RECORD_BYTES))
-
-
-def wait_until_replicated(cluster: LinkedCluster, client: Client) -> None:
-    index = client.admin.status(cluster.members[cluster.leader()]).proto.commit_index
-    for address in cluster.members.values():
-        until(lambda: client.admin.status(address).proto.applied_index >= index, 60, address)  # noqa: B023
-
-
-def list_terms(cluster: LinkedCluster, client: Client) -> list[int]:
-    return [client.admin.status(address).proto.term for address in cluster.members.values()]
-
-
-@pytest.mark.long
-@pytest.mark.promise("P13", fault="a write needs longer than an election timeout to reach the followers")
-@pytest.mark.parametrize(
-    ("stable_leader", "megabits_per_s", "write_bytes", "write_count"),
-    [
-        # The write needs 9 s, so it outlasts even the election timeout that a busy machine needs.
-        pytest.param(True, 1.8, MEBIBYTE, 1, id="sample", marks=pytest.mark.extended),
-        pytest.param(False, 50, BATCH_BYTES, 10, id="largest"),
-    ],
-)
-def test_large_writes_on_slow_links_cause_no_election(
-    tmp_path: Path, stable_leader: bool, megabits_per_s: float, write_bytes: int, write_count: int
-) -> None:
-    with LinkedCluster(tmp_path, stable_leader=stable_leader) as cluster, cluster.client(timeout_s=60) as client:
-        create_pages(client)
-        terms = list_terms(cluster, client)
-        cluster.links.limit(*cluster.nodes, megabits_per_s=megabits_per_s)
-
-        for _ in range(write_count):
-            write_pages(client, write_bytes)
-
-        wait_until_replicated(cluster, client)
-        assert list_terms(cluster, client) == terms
-        for follower in cluster.followers():
-            assert cluster.links.count_received_bytes(follower) < 1.2 * write_count * write_bytes, "it was sent twice"
 
 
 @pytest.mark.long

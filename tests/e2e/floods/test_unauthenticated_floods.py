@@ -34,7 +34,7 @@ from tests.support.e2e.frames import Connection, frame_message
 from tests.support.e2e.people import DATABASE, make_database
 
 pytestmark = pytest.mark.xdist_group("floods")
-FLOOD_S = int(os.environ.get("FLOOD_S") or 60)
+FLOOD_S = int(os.environ.get("FLOOD_S") or 20)
 TIMEOUT_S = 30
 CONNECTIONS = 3
 CHECK = "/grpc.health.v1.Health/Check"
@@ -278,7 +278,7 @@ async def test_brief_floods_harm_neither_the_leader_nor_real_callers(tmp_path: P
             await flooded.withstand(kind, flooded.leader, duration_s=2, reconnects=False)
 
 
-@pytest.mark.promise("P22", fault="each kind of flood without a token, for a minute")
+@pytest.mark.promise("P22", fault="each kind of flood without a token")
 @pytest.mark.long
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("kind", FLOODS)
