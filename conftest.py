@@ -14,6 +14,8 @@ _REQUIRED_MODULES = ("quiesce_cli", "hypothesis", "pytest_asyncio", "pytest_time
 _QUICK_TESTS = "not extended and not long"
 # Scenarios spend much of their time waiting, so this many workers pay off even on two cores.
 _WORKER_COUNT = 4
+# All scenarios start within this share of the other tests, so that none runs alone at the end.
+_SHARE_WITH_SCENARIOS = 0.65
 
 if not all(map(find_spec, _REQUIRED_MODULES)):
     sys.exit(
@@ -48,6 +50,17 @@ def pytest_cmdline_main(config: pytest.Config):
         # In tests/, pytest would ignore `testpaths`, and also collect the suites that need root.
         config.args = [str(config.rootpath / path) for path in config.getini("testpaths")]
     return (yield)
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Put the files of the other tests between the files with scenarios. They use the CPU while these wait."""
+    if _is_default_run(config):
+        positions = {}
+        for are_scenarios, share in ((True, _SHARE_WITH_SCENARIOS), (False, 1)):
+            paths = dict.fromkeys(item.path for item in items if item.nodeid.startswith("tests/e2e/") == are_scenarios)
+            positions |= {path: share * number / len(paths) for number, path in enumerate(paths)}
+        items.sort(key=lambda item: positions[item.path])
 
 
 class _FailurePrinter:

@@ -24,8 +24,6 @@ pytest_plugins = ["tests.support.cleanup", "tests.support.memory_directory", "te
 _EXTENDED_FIXTURES = {"azure", "google", "small_disk"}
 # Every scenario has these.
 _CHEAP_FIXTURES = ("identity", "forked_starts", "patient_connections")
-# All scenarios have started after this share of the short tests, so that no scenario runs alone at the end.
-_SHARE_WITH_SCENARIOS = 0.65
 
 # Tests start processes: gRPC would wait for its threads to be idle before each, up to a minute.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
@@ -92,35 +90,15 @@ def pytest_itemcollected(item: pytest.Function) -> None:
         item.add_marker(pytest.mark.extended)
 
 
-@pytest.hookimpl(wrapper=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> Generator[None]:
-    """Group the tests before pytest-xdist reads the groups, and order them after `-m` and `-k` have selected some."""
-    group_tests(items)
-    yield
-    items[:] = spread_scenarios(items)
-
-
-def is_short(item: pytest.Item) -> bool:
-    return item.nodeid.startswith(("tests/unit/", "tests/integration/"))
-
-
-def spread_scenarios(items: list[pytest.Item]) -> list[pytest.Item]:
-    """Put files of short tests between the files of scenarios. They use the CPU while the scenarios wait."""
-    positions = {}
-    for share, are_short in ((_SHARE_WITH_SCENARIOS, False), (1, True)):
-        paths = dict.fromkeys(item.path for item in items if is_short(item) == are_short)
-        positions |= {path: share * number / len(paths) for number, path in enumerate(paths)}
-    return sorted(items, key=lambda item: positions[item.path])
-
-
-def group_tests(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Group the tests that pytest-xdist must send to the same worker."""
     for item in items:
         if item.nodeid.startswith("tests/compat/interop/") and "engine" in getattr(item, "fixturenames", ()):
             # OrientDB takes seconds to start, so only one process of pytest-xdist starts it.
             item.add_marker(pytest.mark.xdist_group("engine"))
         # pytest-xdist's work grows with the square of the number of groups, so short tests are grouped by file.
-        if shares_a_fixture(item) or (is_short(item) and not item.get_closest_marker("xdist_group")):
+        is_short = item.nodeid.startswith(("tests/unit/", "tests/integration/"))
+        if shares_a_fixture(item) or (is_short and not item.get_closest_marker("xdist_group")):
             item.add_marker(pytest.mark.xdist_group(item.nodeid.partition("::")[0]))
 
 
