@@ -2,7 +2,6 @@
 
 import os
 import re
-import shutil
 import subprocess
 import sys
 from collections.abc import Mapping
@@ -14,7 +13,6 @@ from dev.harness.paths import ROOT
 
 # A heading of CHANGELOG.md, with the commit of the version if it was published, and the level below it.
 _HEADING = re.compile(r"^## (\S+)(?: \(([0-9a-f]{40})\))?.*\n\nCluster level (\d+)\.$", re.MULTILINE)
-_CARGO_OUTPUT = Path("core/native/target/release")
 
 
 class VersionUnavailable(Exception):
@@ -78,9 +76,6 @@ def build_version(version: str, commit: str) -> Build:
         _git("worktree", "prune")
         if _git("worktree", "add", "--detach", str(directory), commit) != 0:
             raise VersionUnavailable(f"git cannot check out version {version} in {directory}")
-        # Cargo then reuses the unchanged dependencies. It rebuilds our crate, because the new files are younger.
-        if (ROOT / _CARGO_OUTPUT).exists():
-            shutil.copytree(ROOT / _CARGO_OUTPUT, directory / _CARGO_OUTPUT)
     print(f"Building version {version} in {directory}. The first time takes some minutes.", flush=True)
     if subprocess.run(["make", "build", f"PYTHON={sys.executable}"], cwd=directory, check=False).returncode != 0:
         raise VersionUnavailable(f"version {version} cannot be built")
