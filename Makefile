@@ -63,6 +63,10 @@ build: group-build ## Create .venv, install the dependencies, and build the comm
 demo: build ## Back up under load, undo a wrong UPDATE, lose the cluster, and restore it; KEEP=1 keeps the cluster and its load running until you press Enter
 	@$(BIN)/python -m dev.demo $(if $(KEEP),--keep)
 
+.PHONY: install-grpcurl
+install-grpcurl: build ## Build Quiesce, and install grpcurl in .venv/bin
+	@$(BIN)/python dev/scripts/install_tools.py grpcurl
+
 .PHONY: install-minio
 install-minio: build group-test
 	@$(BIN)/python dev/scripts/install_tools.py minio
