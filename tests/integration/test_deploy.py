@@ -29,9 +29,9 @@ from quiesce_coordinator.scheduling.spec import normalize_spec
 from quiesce_core.daemon.configuration import read_toml
 from quiesce_node.config import KEYS as NODE_KEYS
 from quiesce_node.config import NodeConfig, parse_node_config
-from tests.support.deploy_files import list_known_variables, parse_arguments
+from tests.support.deployment.deploy_files import list_known_variables, parse_arguments
+from tests.support.deployment.kubernetes import MANIFESTS
 from tests.support.e2e.metrics import dashboard_queries
-from tests.support.kubernetes import MANIFESTS
 
 
 def test_the_node_example_is_valid(project_root: Path) -> None:

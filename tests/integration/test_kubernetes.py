@@ -31,8 +31,8 @@ from quiesce_cli.terminal.main import cli
 from quiesce_coordinator.config import parse_coordinator_config
 from quiesce_node.config import parse_node_config
 from quiesce_node.data_directory import IDENTITY_FILE
-from tests.support.deploy_files import list_known_variables, parse_arguments
-from tests.support.kubernetes import (
+from tests.support.deployment.deploy_files import list_known_variables, parse_arguments
+from tests.support.deployment.kubernetes import (
     CHART,
     COORDINATORS,
     MANIFESTS,

@@ -40,11 +40,11 @@ from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED
 from quiesce.v1.query_pb2_grpc import QueryStub
 from quiesce.v1.records_pb2_grpc import RecordsStub
 from tests.support.client.daemon_calls import connect_daemon_calls
+from tests.support.deployment.proxies import HAProxy, run_haproxy
 from tests.support.e2e.backup import Backup, wait_until_drainable
 from tests.support.e2e.metrics import scrape
 from tests.support.e2e.raw import blocking_channel
 from tests.support.e2e.web import build_patient_web_daemon, wait_for_web
-from tests.support.proxies import HAProxy, run_haproxy
 
 pytestmark = [pytest.mark.timeout(600)]
 # The database of the clients. Complete backups are of EMPTY, so that they are short.

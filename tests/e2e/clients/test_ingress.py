@@ -30,8 +30,8 @@ from quiesce.rpc.credentials import build_auth_metadata
 from quiesce.v1.query_pb2 import SelectRequest
 from quiesce.v1.query_pb2_grpc import QueryStub
 from tests.support.company_certificates import CompanyCertificate, Profile, create_root
+from tests.support.deployment.proxies import Nginx, ProxyAccess, run_haproxy, run_nginx
 from tests.support.e2e.web import Web, running_web
-from tests.support.proxies import Nginx, ProxyAccess, run_haproxy, run_nginx
 
 pytestmark = pytest.mark.extended
 PASSWORD = "correct horse"

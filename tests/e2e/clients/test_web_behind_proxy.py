@@ -14,8 +14,8 @@ from playwright.sync_api import Browser, Page, expect
 
 from dev.harness.cluster import Cluster, free_ports
 from quiesce_core.server.certificates import create_authority, issue_certificate
+from tests.support.deployment.proxies import run_nginx
 from tests.support.e2e.web import PASSWORD, WAIT_MS, open_browser, running_web, submit_password
-from tests.support.proxies import run_nginx
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
 

@@ -15,7 +15,7 @@ from dev.harness.cluster import without_test_certificate
 from dev.harness.daemon import Daemon
 from dev.harness.waiting import until
 from quiesce.errors import AddressNotLocal
-from tests.support.e2e.hosts import run_through
+from tests.support.deployment.hosts import run_through
 
 _FETCH = "import sys, urllib.request as web; web.build_opener(web.ProxyHandler({})).open(sys.argv[1], timeout=10)"
 

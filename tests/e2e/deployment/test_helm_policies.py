@@ -14,7 +14,7 @@ from dev.harness.cli import quiesce, user_environment
 from dev.harness.cluster import Cluster
 from dev.harness.daemon import Daemon
 from dev.harness.waiting import until
-from tests.support.kubernetes import (
+from tests.support.deployment.kubernetes import (
     POLICY_CHECK,
     POLICY_JOB,
     Objects,

@@ -14,11 +14,11 @@ from dev.harness.daemon import Daemon
 from dev.harness.waiting import until
 from quiesce.errors import NotAuthenticated, ReadOnlyCluster, RepositoryKeyRequired
 from quiesce_core.server.certificates import create_authority, issue_certificate
-from tests.support.e2e.helm_site import HelmSite, Pod
+from tests.support.deployment.helm_site import HelmSite, Pod
+from tests.support.deployment.kubernetes import RESTORE_JOB
 from tests.support.e2e.production import NAME, POLICY, has_copy_window, open_empty_site, turn_on_in_production
 from tests.support.e2e.site_data import probe, read_databases, write_and_back_up, write_person
 from tests.support.e2e.web import wait_for_web
-from tests.support.kubernetes import RESTORE_JOB
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 

@@ -20,9 +20,7 @@ from quiesce import Client
 from quiesce.client import Coordinator
 from quiesce.errors import DirectoryLost, MembershipChangeRefused, NodeRemoved
 from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED
-from tests.support.e2e.backup import SLOW
-from tests.support.e2e.people import contents, make_database
-from tests.support.kubernetes import (
+from tests.support.deployment.kubernetes import (
     COORDINATORS,
     MANIFESTS,
     MEMBER_CHECK,
@@ -31,6 +29,8 @@ from tests.support.kubernetes import (
     render_chart,
     resolve_process,
 )
+from tests.support.e2e.backup import SLOW
+from tests.support.e2e.people import contents, make_database
 
 # The node ids of the initial members.
 FIRST = (1, 2, 3)

@@ -13,7 +13,7 @@ import yaml
 
 from dev.harness.cli import user_environment
 from dev.harness.cluster import Cluster
-from tests.support.e2e.hosts import run_through, start_through
+from tests.support.deployment.hosts import run_through, start_through
 
 _TEXT = "café 日本語 … 😀"
 

@@ -20,7 +20,7 @@ from quiesce.errors import ExitCode
 from quiesce_core.base import failpoints
 from quiesce_core.daemon.log_stream import QUEUE_BYTES
 from quiesce_node.offline.cluster_layout import build_layout, write_layout
-from tests.support.e2e.hosts import build_redirection, run_through, start_through
+from tests.support.deployment.hosts import build_redirection, run_through, start_through
 from tests.support.e2e.metrics import value
 
 _LOST_LINES = "log_lines_lost_total"

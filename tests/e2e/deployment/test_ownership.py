@@ -12,7 +12,7 @@ from dev.harness.cli import quiesce, refused
 from dev.harness.cluster import Cluster, free_ports, without_test_certificate
 from dev.harness.waiting import until
 from quiesce.errors import FileAccessDenied, RepositoryUnusable, WrongUser
-from tests.support.e2e.hosts import (
+from tests.support.deployment.hosts import (
     AS_OTHER_USER,
     OTHER_USER,
     give_to_other_user,

@@ -39,12 +39,12 @@ from quiesce.v1.node_pb2_grpc import NodeStub
 from quiesce_core.server.access import generate_token
 from quiesce_core.server.signed_tokens import sign_token
 from tests.support.company_certificates import CompanyCertificate, Profile, create_root
+from tests.support.deployment.kubernetes import render_chart
+from tests.support.deployment.proxies import Nginx, ProxyAccess, run_haproxy, run_nginx
 from tests.support.e2e.backup import Backup, find_leading_coordinator, wait_until_drainable
 from tests.support.e2e.grpcurl import GrpcurlCall, create_token
 from tests.support.e2e.people import DATABASE, contents, make_database
 from tests.support.e2e.web import PASSWORD, log_in, open_browser, running_web
-from tests.support.kubernetes import render_chart
-from tests.support.proxies import Nginx, ProxyAccess, run_haproxy, run_nginx
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 GUIDE = (ROOT / "docs/guide/proxies.md").read_text()

@@ -12,7 +12,7 @@ from quiesce.errors import QuiesceError, RepositoryUnreachable, RepositoryUnusab
 from quiesce_core.base.paths import parse_repository_address
 from quiesce_core.repository.storage.format_file import open_store
 from quiesce_core.repository.storage.storage import ObjectStore
-from tests.support.proxies import run_nginx
+from tests.support.deployment.proxies import run_nginx
 from tests.support.repository.timeouts import set_store_timeouts
 
 pytestmark = pytest.mark.extended

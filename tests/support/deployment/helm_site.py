@@ -14,8 +14,7 @@ from dev.harness.cli import Answer, quiesce
 from dev.harness.daemon import Daemon
 from dev.harness.s3_server import KEY, SECRET, S3Server
 from dev.harness.waiting import until
-from tests.support.e2e.production import NAME, Production
-from tests.support.kubernetes import (
+from tests.support.deployment.kubernetes import (
     COORDINATORS,
     NODE_SET,
     RESTORE_JOB,
@@ -27,6 +26,7 @@ from tests.support.kubernetes import (
     render_chart,
     resolve_process,
 )
+from tests.support.e2e.production import NAME, Production
 
 # Not the default, so that no address may contain a fixed namespace.
 NAMESPACE = "stores"
