@@ -1,11 +1,9 @@
 """What all tests share: where the project is, its settings, and the markers of the tests."""
 
-import fcntl
 import gc
 import os
 import signal
 import tempfile
-from collections.abc import Generator
 from pathlib import Path
 from unittest import mock
 
@@ -67,20 +65,6 @@ def graph_export(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def pytest_collection() -> None:
     """Pause the garbage collector, which would scan the growing list of modules and tests again and again."""
     gc.disable()
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, object, object]:
-    """Let one worker at a time import a test module. In a new clone, all workers would otherwise compile it."""
-    if not isinstance(collector, pytest.Module):
-        return (yield)
-    with collector.path.open() as file:
-        fcntl.flock(file, fcntl.LOCK_EX)
-        try:
-            return (yield)
-        finally:
-            # Closing would not release the lock if the import has forked a process.
-            fcntl.flock(file, fcntl.LOCK_UN)
 
 
 def pytest_itemcollected(item: pytest.Function) -> None:
