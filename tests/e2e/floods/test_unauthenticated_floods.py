@@ -36,6 +36,8 @@ from tests.support.e2e.people import DATABASE, make_database
 pytestmark = pytest.mark.xdist_group("floods")
 FLOOD_S = int(os.environ.get("FLOOD_S") or 20)
 TIMEOUT_S = 30
+# grpcio decodes these headers before a server can refuse their call, so P22 allows them to delay real calls.
+_TIMEOUT_S_BY_FLOOD = {"large-headers": 120, "many-headers": 120}
 CONNECTIONS = 3
 CHECK = "/grpc.health.v1.Health/Check"
 WATCH = "/grpc.health.v1.Health/Watch"
@@ -214,18 +216,18 @@ class FloodedCluster:
         with self._cluster.client() as client:
             return [client.admin.status(address).proto.term for address in self._cluster.members.values()]
 
-    def call_with_new_tokens(self) -> float:
+    def call_with_new_tokens(self, timeout_s: float) -> float:
         """Call the leader and the coordinator as a daemon and as a user. Return the seconds of the slowest step."""
         ca = os.environ["QUIESCE_CA"]
         times_s = [time.monotonic()]
-        with Client(self.leader.address, ca=ca, token=sign_daemon_token(), timeout=TIMEOUT_S) as daemon:
+        with Client(self.leader.address, ca=ca, token=sign_daemon_token(), timeout=timeout_s) as daemon:
             user_token = daemon.users.create_token("ada", description="a test", ttl=600).token
         times_s.append(time.monotonic())
-        with Client(self.leader.address, ca=ca, token=user_token, timeout=TIMEOUT_S) as user:
+        with Client(self.leader.address, ca=ca, token=user_token, timeout=timeout_s) as user:
             user.database(DATABASE).write([create({"number": next(self._numbers)}, class_name="Person")])
         times_s.append(time.monotonic())
         for token in (sign_daemon_token(), user_token):
-            with Coordinator(self.coordinator.address, ca=ca, token=token, timeout=TIMEOUT_S) as coordinator:
+            with Coordinator(self.coordinator.address, ca=ca, token=token, timeout=timeout_s) as coordinator:
                 coordinator.backups.list()
             times_s.append(time.monotonic())
         return max(end_s - start_s for start_s, end_s in itertools.pairwise(times_s))
@@ -250,12 +252,13 @@ class FloodedCluster:
                 assert peak_mib - before_mib < 500, kind
 
         slowest_s = 0.0
+        timeout_s = _TIMEOUT_S_BY_FLOOD.get(kind, TIMEOUT_S)
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(watch_memory()), *(group.create_task(flood()) for _ in range(CONNECTIONS))]
             end_s = time.monotonic() + duration_s
             while time.monotonic() < end_s:
                 await asyncio.sleep(1)
-                slowest_s = max(slowest_s, await asyncio.to_thread(self.call_with_new_tokens))
+                slowest_s = max(slowest_s, await asyncio.to_thread(self.call_with_new_tokens, timeout_s))
             for task in tasks:
                 task.cancel()
 
