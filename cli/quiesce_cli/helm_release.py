@@ -38,6 +38,7 @@ _DROPPED_VALUES = (
     "USER-SUPPLIED VALUES",
 )
 _STAGING_VARIABLE = "QUIESCE_NODE_STAGING"
+_STANDBY_VARIABLE = "QUIESCE_NODE_STANDBY"
 
 
 class _HelmDumper(yaml.SafeDumper):
@@ -58,7 +59,8 @@ def read_helm_values(path: Path) -> str:
         raise FileUnusable(
             file=path, detail="it contains no Helm chart values. Create it with `helm get values quiesce`"
         )
-    values.get("settings", {}).pop(_STAGING_VARIABLE, None)
+    for variable in (_STAGING_VARIABLE, _STANDBY_VARIABLE):
+        values.get("settings", {}).pop(variable, None)
     return _format_values({name: value for name, value in values.items() if name not in _DROPPED_VALUES})
 
 
@@ -113,6 +115,9 @@ def write_release_files(directory: Path, plan: ClusterPlan, source_repository: s
         secrets.append(_build_secret("quiesce-alarms", alarm_variables))
     if plan.staging:
         values.setdefault("settings", {})[_STAGING_VARIABLE] = "true"
+    if plan.standby:
+        # The chart derives this from `bootstrap` too, but operators remove that section after the restore.
+        values.setdefault("settings", {})[_STANDBY_VARIABLE] = "true"
     if plan.await_restore:
         # Restore to `end` rather than to a snapshot id, because this file may be installed again after newer backups.
         recovery: dict[str, object] = {"at": END, "repository": source_repository, "sourceCluster": source_cluster}

@@ -184,6 +184,9 @@ def _format_node_config(plan: ClusterPlan, host: Host) -> str:
         first_start["await_restore"] = True
     if plan.staging:
         first_start["staging"] = True
+    if plan.standby:
+        first_start["standby"] = True
+    restore_command = "quiesce restore --standby" if plan.standby else "quiesce restore --at end"
     return "\n".join(
         (
             f"# Node {host.node_id} of cluster {plan.name}, from `quiesce init`. All keys: docs/reference/settings.md",
@@ -191,7 +194,7 @@ def _format_node_config(plan: ClusterPlan, host: Host) -> str:
             *_format_daemon_settings(plan, f"node-{host.node_id}", host.node_address),
             "",
             "# Settings for the first start. If the repository contains snapshots of this cluster, a node without data",
-            "# waits for `quiesce restore --at end`. You can keep these lines, but remove `members` if you set `join`.",
+            f"# waits for `{restore_command}`. You can keep these lines, but remove `members` if you set `join`.",
             *_format_toml_pairs(first_start),
             "",
         )

@@ -870,6 +870,8 @@ class NodeStatus(Model[node_pb2.NodeStatus], message=node_pb2.NodeStatus):
             DRAINED, and serve no reads.
         staging: ``bool``. Whether the node is configured for a staging cluster. Set only while it is waiting for a
             restore.
+        standby: ``bool``. Whether the node is configured for a standby site. Set only while it is waiting for a
+            restore.
         authority_fingerprints: ``list[str]``. The certificate authorities that the node trusts, as in a manifest. Set
             only while it is waiting for a restore.
         prepared_cluster_ids: ``list[str]``. The clusters that the node was prepared to join, but never participated in.
@@ -921,6 +923,7 @@ class NodeStatus(Model[node_pb2.NodeStatus], message=node_pb2.NodeStatus):
     long_reads: int
     diverged_nodes: list[int]
     staging: bool
+    standby: bool
     authority_fingerprints: list[str]
     prepared_cluster_ids: list[str]
     restoring: bool

@@ -64,6 +64,7 @@ class NodeConfig:
     await_restore: bool
     exit_if_lost: bool
     staging: bool
+    standby: bool
     # The repository in which a new node looks for snapshots of its cluster. Empty to skip the check.
     repository: str
     # Empty if a new cluster starts without users.
@@ -215,6 +216,10 @@ KEYS = (
         "Treat every restore into this node as `quiesce restore --staging`.", FLAG, rare=True,
     ),
     ConfigKey(
+        "standby", parse_boolean, False,
+        "This site is a standby. If the node has no data, accept only `quiesce restore --standby`.", FLAG, rare=True,
+    ),
+    ConfigKey(
         "repository", parse_optional_repository, "",
         "Repository to check when the node starts without data. If it contains snapshots of this cluster, wait for "
         "`quiesce restore` instead of creating an empty cluster.",
@@ -320,5 +325,8 @@ def parse_node_config(values: Mapping[str, object]) -> NodeConfig:
             detail=f"advertise: {parsed['advertise']} does not match this node's address in members "
             f"({members[node_id]})"
         )
+    if parsed["standby"] and not parsed["join"]:
+        # An empty cluster would be a second primary too.
+        parsed["await_restore"] = True
     parsed["certificates"] = resolve_certificates_directory(parsed)
     return NodeConfig(**parsed)

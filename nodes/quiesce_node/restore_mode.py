@@ -30,6 +30,7 @@ from quiesce.errors import (
     QuiesceError,
     RepositoryMissing,
     RestoreRunning,
+    SiteIsStandby,
 )
 from quiesce.internal.v1 import node_restore_pb2, node_restore_pb2_grpc
 from quiesce.records.changes import ChangePosition
@@ -231,6 +232,7 @@ class RestoringService(node_pb2_grpc.NodeServicer, node_restore_pb2_grpc.NodeRes
             state_changes=[change],
             supported_level=LEVEL,
             staging=self._config.staging,
+            standby=self._config.standby,
             restoring=self._is_restoring(),
             prepared_cluster_ids=self._data.read_prepared_cluster_ids(),
             authority_fingerprints=self._authorizer.list_authority_fingerprints() if self._authorizer else (),
@@ -264,6 +266,9 @@ class RestoringService(node_pb2_grpc.NodeServicer, node_restore_pb2_grpc.NodeRes
         link = get_link(strip_profile(request.repository))
         if self._config.staging and request.with_users:
             raise InvalidRequest(detail=f"users cannot be restored, because `staging` is set on node {self._node_id}")
+        # A drill's node may inherit the setting from the environment of a promoted standby's coordinator.
+        if self._config.standby and not (request.HasField("standby") or request.is_drill):
+            raise SiteIsStandby(node_id=self._node_id)
         self._refuse_second_restore()
 
         hang_detector = HangDetector([link.location], time.monotonic())

@@ -253,6 +253,8 @@ def test_target_alone_starts_a_restore() -> None:
 def test_standby_is_an_option_of_the_restore() -> None:
     objects = render_chart("--set", "bootstrap.recovery.at=end,bootstrap.recovery.standby=true")
     assert "'--standby'" in str(objects[RESTORE_JOB])
+    assert "'QUIESCE_NODE_STANDBY': 'true'" in str(objects)
+    assert objects[NODE_SET] == render_cached_chart()[NODE_SET], "removing `bootstrap` restarts no node"
 
 
 @pytest.mark.parametrize("owner", POD_OWNERS)

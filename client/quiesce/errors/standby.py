@@ -11,6 +11,17 @@ class ReadOnlyCluster(NotApplied, status=Status.FAILED_PRECONDITION):
     )
 
 
+class SiteIsStandby(NotApplied, status=Status.FAILED_PRECONDITION):
+    """The restore could create a second primary."""
+
+    template = (
+        "Nothing was restored, because node {node_id} is configured as a standby, and this restore would accept writes "
+        "beside the primary. To create the standby, run `quiesce restore --standby`. If this site was promoted, or "
+        "must replace a lost primary, remove the setting `standby` (QUIESCE_NODE_STANDBY) from its nodes, and restart "
+        "them."
+    )
+
+
 class StandbyStopped(QuiesceError, status=Status.FAILED_PRECONDITION):
     template = (
         "The standby cannot replicate from the primary: {detail}. Take a new backup of the primary and recreate the "

@@ -63,6 +63,7 @@ bootstrap:
     # The name or id of the cluster that was backed up. Defaults to `clusterName`.
     sourceCluster: ""
     # Create a read-only standby that keeps following the repository's archive. See docs/guide/standby.md.
+    # This also sets QUIESCE_NODE_STANDBY, so that the nodes refuse any other restore.
     standby: false
 
 # Lets clients outside of Kubernetes reach the nodes and the coordinators: see docs/guide/kubernetes.md.

@@ -16,6 +16,7 @@ from quiesce.errors import (
     LaterChangesExist,
     OutsideRecoveryWindow,
     SeveralClusters,
+    SiteIsStandby,
     StagingSharesAuthority,
     UnknownSnapshot,
     UnknownTarget,
@@ -94,8 +95,13 @@ def plan_restore(
         LaterChangesExist: `latest` would lose the changes that were archived after the snapshot.
         InvalidRequest: an exclusion is malformed, or the snapshot cannot be the base of a standby.
         StagingSharesAuthority: certificates of the snapshot's cluster would be valid in a staging cluster.
+        SiteIsStandby: the request would create a primary on nodes that are configured as a standby.
         The errors of `resolve_target`.
     """
+    for node in nodes:
+        # Refuse rather than assume `--standby`, which would replay the changes that a restore to a time leaves out.
+        if node.standby and not request.standby:
+            raise SiteIsStandby(node_id=node.node_id)
     request = _move_restore_point_to_target(repository, request)
     if earlier is not None:
         request = _pin_to_earlier_point(repository, request, earlier)

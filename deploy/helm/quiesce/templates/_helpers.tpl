@@ -35,6 +35,9 @@
 {{- if include "quiesce.restores" . }}
 {{- $_ := set $settings "QUIESCE_NODE_AWAIT_RESTORE" "true" }}
 {{- end }}
+{{- if .Values.bootstrap.recovery.standby }}
+{{- $_ := set $settings "QUIESCE_NODE_STANDBY" "true" }}
+{{- end }}
 {{- toYaml $settings }}
 {{- end }}
 

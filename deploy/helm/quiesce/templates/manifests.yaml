@@ -11,8 +11,8 @@ Renders the objects in manifests/ with this release's values, so that Helm and k
 {{- include "quiesce.object" (list $ $configMap) }}
 {{- end }}
 
-{{- /* Only a node without data reads this setting, so removing `bootstrap` after a restore must restart nothing. */}}
-{{- $runningSettings := omit (get $configuration "quiesce-settings") "QUIESCE_NODE_AWAIT_RESTORE" }}
+{{- /* Only a node without data reads these settings, so removing `bootstrap` after a restore must restart nothing. */}}
+{{- $runningSettings := omit (get $configuration "quiesce-settings") "QUIESCE_NODE_AWAIT_RESTORE" "QUIESCE_NODE_STANDBY" }}
 {{- $checksum := list $runningSettings $scripts | toJson | sha256sum }}
 
 {{- $secrets := dict "quiesce-key" .Values.keySecret "quiesce-profiles" .Values.profileSecret }}

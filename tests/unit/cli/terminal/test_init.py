@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from dev.harness.archives import make_change, publish_empty_snapshot, write_archive
 from quiesce.contexts import read_contexts
 from quiesce.errors import FileUnusable, InvalidConfiguration, RepositoryKeyRequired, RepositoryMissing
+from quiesce_cli.helm_release import read_helm_values
 from quiesce_cli.host_directories import parse_hosts
 from quiesce_cli.terminal.main import run
 from quiesce_cli.terminal.policy_file import read_policy_file
@@ -363,6 +364,33 @@ def test_standby_heartbeat_is_in_the_settings_but_not_in_the_kit() -> None:
     config = parse_coordinator_config(read_toml(Path("shop-standby/db9/coordinator.toml"), COORDINATOR_KEYS))
     assert config.standby_heartbeat == "https://ping/canary"
     assert "canary" not in Path("shop-standby/recovery-kit.toml").read_text()
+
+
+def test_configuration_of_a_standby_says_so_but_its_kit_does_not() -> None:
+    lose_site()
+    assert run([*RECOVER, "--standby", "--host", "db9"]) == 0
+    assert read_node_config("shop-standby/db9").standby
+    assert run(["init", "--from-kit", "shop-standby/recovery-kit.toml"]) == 0
+    assert not read_node_config("shop/db9").standby
+
+    Path("values.yaml").write_text("settings: {QUIESCE_NODE_STANDBY: 'true'}")
+    assert "STANDBY" not in read_helm_values(Path("values.yaml"))
+
+
+def test_node_of_a_standby_may_join_but_never_founds_a_cluster() -> None:
+    values = {"node_id": 1, "data": "d", "standby": True}
+    assert parse_node_config(values).await_restore
+    assert not parse_node_config(values | {"join": "127.0.0.1:1"}).await_restore
+
+
+@pytest.mark.parametrize("defect", ["has no certificate authority", "was replaced"])
+def test_standby_needs_the_authority_of_its_primary(defect: str, capsys: pytest.CaptureFixture[str]) -> None:
+    lose_site(authority_fingerprints=["f" * 64])
+    if defect != "was replaced":
+        KIT.write_text(format_kit(replace(read_kit(KIT), authority=None)))
+    assert run([*RECOVER, "--standby", "--host", "db9"]) == FileUnusable.exit_code
+    assert f"{defect}, and the primary would not trust" in read_errors(capsys)
+    assert not Path("shop-standby/db9").exists()
 
 
 def test_standby_gets_an_authority_of_its_own_only_after_a_confirmation(capsys: pytest.CaptureFixture[str]) -> None:

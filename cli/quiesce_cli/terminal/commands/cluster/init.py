@@ -614,17 +614,22 @@ def _recover_authority(
     """Restore the kit's certificate authority, and return the authority for the new kit.
 
     Create a new authority if the kit has none, if it lacks the key, or if the authority was rotated or has expired.
+
+    Raises:
+        FileUnusable: a standby would get a new authority, so its promotion could not stop the primary's writes.
     """
     # Consider all lineages, because the operator has not chosen one yet.
     manifest = max(prepared.manifests, key=lambda manifest: manifest.log_position.time_ms, default=None)
     if kit.authority is None:
         reason = "The kit has no certificate authority."
+        defect = "it has no certificate authority"
     elif manifest is not None and has_replaced_authority(kit, manifest):
         # The old authority's key may have leaked, and applications no longer trust it anyway.
         reason = (
             "The certificate authority of this kit was replaced before the newest snapshot. If you have a newer kit, "
             f"delete {authority.parent}, and use that kit."
         )
+        defect = "its certificate authority was replaced"
     elif not kit.authority.key:
         # The restore must not depend on the company's authority, which may have been lost with the site.
         create_authority(authority)
@@ -637,16 +642,17 @@ def _recover_authority(
         # The status then reports an outdated kit for as long as the daemons trust the temporary authority.
         return kit.authority
     elif is_authority_expired(kit.authority.certificates.encode()):
-        if standby:
-            raise FileUnusable(
-                file="The recovery kit",
-                detail="its certificate authority has expired, and the primary would not trust a new one. "
-                "Use a current kit of the primary",
-            )
         reason = "The certificate authority of this kit has expired."
+        defect = "its certificate authority has expired"
     else:
         write_authority(kit.authority, authority)
         return read_authority(authority)
+    if standby:
+        raise FileUnusable(
+            file="The recovery kit",
+            detail=f"{defect}, and the primary would not trust a new one. Use a current kit of the primary, which "
+            "includes its authority: see `quiesce repository kit write --help`",
+        )
     create_authority(authority)
     prepared.warnings.append(f"{reason} The cluster has a new authority, so all clients need {authority / AUTHORITY}.")
     return read_authority(authority)
