@@ -51,6 +51,9 @@ def test_runs_reach_every_coverage_target(counts):
         "throttled",
         "indexes built",
         "indexes not built",
+        "reads on learners",
+        "reads with five voters",
+        "deposed leaders",
     ):
         while not counts[rare] and spare_seeds:
             counts += simulate(spare_seeds.pop(0), 3000).counts

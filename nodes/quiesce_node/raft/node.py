@@ -33,7 +33,7 @@ from quiesce_node.raft.log_cache import LogCache
 from quiesce_node.raft.lost_entries import LostEntryGuard, describe_vote_delay
 from quiesce_node.raft.membership import CoreMembership
 from quiesce_node.raft.options import ConsensusOptions
-from quiesce_node.raft.read_barriers import ReadBarriers
+from quiesce_node.raft.read_barriers import READ_INDEX_MESSAGE, ReadBarriers, unstamp_responses
 from quiesce_node.raft.retention import LogRetention
 from quiesce_node.raft.transfer_planner import TransferOrder, TransferPlanner
 
@@ -360,7 +360,7 @@ class RaftNode:
             self._persist_ready(ready)
         # Votes and acknowledgements always wait for the fsync.
         if ready.persisted_messages:
-            self._effects.send(ready.persisted_messages)
+            self._effects.send(unstamp_responses(ready.persisted_messages))
         for index, context in ready.read_states:
             self._barriers.record_read_index(context, index, self._hard_state.term)
 
@@ -389,7 +389,7 @@ class RaftNode:
 
     def _send_messages(self, ready: Ready | LightReady) -> None:
         if ready.messages:
-            self._effects.send(ready.messages)
+            self._effects.send(unstamp_responses(ready.messages))
 
     def _deliver_committed_entries(self) -> None:
         """Pass committed entries to the applier, as far as its queue allows."""
@@ -428,7 +428,8 @@ class RaftNode:
             # Dropping is safe, because the leader retransmits.
             if message.startswith(APPEND_MESSAGE) and (log_is_full or not self._options.accepts_append(len(message))):
                 continue
-            accepted.append(message)
+            is_read_index = message.startswith(READ_INDEX_MESSAGE)
+            accepted.append(self._barriers.stamp_forwarded_request(message) if is_read_index else message)
         self.core.step(sender, accepted)
         self.lost_entries.query_claim()
 

@@ -95,6 +95,13 @@ MUTANTS = (
         changes={"self.ready[0][1] <= applied_term": "True"},
     ),
     Mutant(
+        "read-index-context-is-reused",
+        breaks="late heartbeat responses let a deposed leader answer a linearizable read with old data",
+        kill=_SIMULATION,
+        where="quiesce_node.raft.read_barriers:ReadBarriers._add_stamp",
+        changes={"next(self._stamps)": "0"},
+    ),
+    Mutant(
         "state-transfer-overwrites-lost-writes",
         breaks="a state transfer replaces the last copy of acknowledged writes, and nobody learns of their loss",
         kill="pytest tests/e2e/cluster/test_cut_log.py -k overwrite",

@@ -89,7 +89,12 @@ class NodeEffects:
             world.network.send(node.id, to, left_at, arrive, lost, is_append=is_append)
 
     def receive_messages(self, sender: int, group: list[bytes], clock_ms: int, *, is_append: bool = False) -> None:
-        """Receive messages from a peer. If the peer was removed from the cluster, refuse them."""
+        """Receive messages from a peer, unless they must wait in their socket."""
+        if not self._world.deposed_leaders.intercept(self._node, sender, group, clock_ms, is_append=is_append):
+            self.accept_messages(sender, group, clock_ms, is_append=is_append)
+
+    def accept_messages(self, sender: int, group: list[bytes], clock_ms: int, *, is_append: bool) -> None:
+        """Pass messages to the Raft thread. If the peer was removed from the cluster, refuse them."""
         node = self._node
         world = self._world
         if world.trace.on:
@@ -184,7 +189,13 @@ class NodeEffects:
     def release_readers(self, readers: Sequence[object], index: int) -> None:
         for reader in cast("Sequence[PendingRead]", readers):
             self._check_read(reader, index)
+            self._count_read()
             self._hop(partial(self._read, reader))
+
+    def _count_read(self) -> None:
+        voters = self._node.peers.voters
+        self._world.counts["reads on learners"] += self._node.id not in voters
+        self._world.counts["reads with five voters"] += len(voters) >= 5
 
     def _read(self, reader: PendingRead) -> None:
         with self._node.state.store.open_view() as view:

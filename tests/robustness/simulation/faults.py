@@ -41,6 +41,7 @@ class FaultInjector:
             (faults.full_disk_us, self._full_disk),
             (faults.damaged_store_us, lambda: self._world.repairs.damage_store(self._node())),
             (faults.damaged_log_us, lambda: self._world.repairs.damage_log(self._node())),
+            (faults.deposed_leader_us, self._world.deposed_leaders.pause_at_next_barrier),
         ):
             if every:
                 self._again(every, fault)

@@ -10,6 +10,7 @@ SNAPSHOT = 7
 HEARTBEAT = 8
 HEARTBEAT_RESPONSE = 9
 TIMEOUT_NOW = 14
+READ_INDEX = 15
 PRE_VOTE = 17
 PRE_VOTE_RESPONSE = 18
 _NAMES = {
@@ -22,7 +23,7 @@ _NAMES = {
     HEARTBEAT_RESPONSE: "heartbeat-response",
     13: "transfer-leader",
     TIMEOUT_NOW: "timeout-now",
-    15: "read-index",
+    READ_INDEX: "read-index",
     16: "read-index-response",
     PRE_VOTE: "pre-vote",
     PRE_VOTE_RESPONSE: "pre-vote-response",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from quiesce.errors import QuiesceError
@@ -42,20 +43,32 @@ class Operators:
         self._next_id = world.plan.nodes + 1
 
     def begin(self) -> None:
-        """Request changes of the membership at random intervals."""
+        """Add the learners of the plan, and request changes of the membership at random intervals."""
+        self._add_learners()
+        self._plan_change()
+
+    def _add_learners(self) -> None:
+        plan = self._world.plan
+        if not self._world.healed and len(self._world.nodes) < plan.nodes + plan.learners:
+            self._request(self._choose_addition)
+            self._world.scheduler.after(5 * plan.tick_us, self._add_learners)
+
+    def _plan_change(self) -> None:
         every = self._world.plan.members_us
         if every:
             self._world.scheduler.after(self._rng.randint(1, 2 * every), self._once)
 
     def _once(self) -> None:
-        if self._world.healed:
-            return
-        self.begin()
+        if not self._world.healed:
+            self._plan_change()
+            self._request(self._choose)
+
+    def _request(self, choose: Callable[[Membership], MembershipChange | None]) -> None:
         leaders = [node for node in self._world.nodes.values() if node.up and node.replica.status.role == 3]
         held = self._world.applied.membership
         if not leaders or held is None:
             return
-        change = self._choose(held)
+        change = choose(held)
         leader = self._rng.choice(leaders)
         if change is None:
             return
@@ -82,6 +95,10 @@ class Operators:
             return MembershipChange(promote=self._rng.choice(learners))
         if kind == "remove" and len(members) > 1 and self._world.repairs.victim is None:
             return MembershipChange(remove=self._rng.choice(members))
+        return self._choose_addition(held)
+
+    def _choose_addition(self, held: Membership) -> MembershipChange | None:
+        members = [node.node_id for node in held.nodes]
         if len(members) < _MAX_MEMBERS and self._next_id <= _MAX_IDS:
             if self._next_id in members:
                 self._next_id += 1

@@ -34,6 +34,8 @@ class FaultRates:
     full_disk_us: int = 0
     damaged_store_us: int = 0
     damaged_log_us: int = 0
+    # The leader is paused during a read barrier, until another leader has replaced it.
+    deposed_leader_us: int = 0
 
     def __str__(self) -> str:
         found = [(one.name, getattr(self, one.name)) for one in fields(self)]
@@ -45,7 +47,9 @@ class Plan:
     """Everything that a seed determines before a run begins. Times are in microseconds."""
 
     seed: int
+    # The initial voters, and the learners that the operators add at once.
     nodes: int
+    learners: int
     tick_us: int
     election_ticks: int
     heartbeat_ticks: int
@@ -90,9 +94,12 @@ def generate_plan(seed: int) -> Plan:
     segment = rng.choice((400, 1_000, 3_000, 16 << 20))
     compact = rng.choice((1_000, 2_000, 4_000, 12_000, 1 << 20))
     entry = rng.choice((1, 2, 3, 8, 1024))
+    # With three voters and no learner, a forwarded read needs no heartbeats, which hides the faults of that round.
+    learners = random.Random(f"{seed} learners").choice((0, 0, 1)) if nodes < 5 else 0
     return Plan(
         seed=seed,
         nodes=nodes,
+        learners=learners,
         tick_us=tick,
         election_ticks=rng.randint(6, 15),
         heartbeat_ticks=rng.randint(1, 3),
@@ -169,4 +176,5 @@ def _faults(rng: random.Random, tick: int) -> FaultRates:
         full_disk_us=every(100),
         damaged_store_us=every(40),
         damaged_log_us=every(60),
+        deposed_leader_us=tick * rng.choice((0, 20, 60)),
     )

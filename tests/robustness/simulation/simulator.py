@@ -13,6 +13,7 @@ from functools import partial
 
 import structlog
 
+from tests.robustness.simulation.deposed_leaders import DeposedLeaders
 from tests.robustness.simulation.faults import FaultInjector
 from tests.robustness.simulation.history import History
 from tests.robustness.simulation.invariants import Invariants
@@ -65,6 +66,7 @@ class Simulator:
             self.nodes[node] = SimulatedNode(node, self, self.initial_members, is_initial=True)
         self.invariants.nodes = self.nodes
         self.faults = FaultInjector(self)
+        self.deposed_leaders = DeposedLeaders(self)
         self.repairs = Repairs(self)
         self.workload = Workload(self)
         self.trace("*", f"plan: {self.plan}; bounds: {bounds or 'as they are'}")

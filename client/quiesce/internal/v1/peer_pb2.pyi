@@ -160,6 +160,50 @@ class PeerKeepalive(_message.Message):
 Global___PeerKeepalive: _TypeAlias = PeerKeepalive  # noqa: Y015
 
 @_typing.final
+class RaftReadIndex(_message.Message):
+    """The fields of an eraftpb.Message that a node needs to rewrite the context of a ReadIndex request or response."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Entry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        CONTEXT_FIELD_NUMBER: _builtins.int
+        context: _builtins.bytes
+        """The context. The field is called `data` in raft-rs."""
+        def __init__(
+            self,
+            *,
+            context: _builtins.bytes = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    MESSAGE_TYPE_FIELD_NUMBER: _builtins.int
+    ENTRIES_FIELD_NUMBER: _builtins.int
+    message_type: _builtins.int
+    """Declared so that it stays the first field when the message is encoded again."""
+    @_builtins.property
+    def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___RaftReadIndex.Entry]: ...
+    def __init__(
+        self,
+        *,
+        message_type: _builtins.int = ...,
+        entries: _abc.Iterable[Global___RaftReadIndex.Entry] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "message_type", b"message_type"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RaftReadIndex: _TypeAlias = RaftReadIndex  # noqa: Y015
+
+@_typing.final
 class RaftBatch(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -43,14 +43,18 @@ def test_response_covers_earlier_rounds_only():
     assert reads.pop_ready_readers(6, 2) == ["third"]
 
 
-def test_round_without_response_is_retried():
+@pytest.mark.parametrize("answered_attempt", range(3))
+def test_retries_have_new_contexts_and_any_answer_counts(answered_attempt: int):
     reads = barriers(retry_ticks=4)
     context = reads.begin_round("reader", 0)
     assert reads.renew_overdue_rounds(3) == []
-    assert reads.renew_overdue_rounds(4) == [context]
+    [first_retry] = reads.renew_overdue_rounds(4)
     assert reads.renew_overdue_rounds(7) == []
-    assert reads.renew_overdue_rounds(8) == [context]
-    reads.record_read_index(context, 9, 2)
+    [second_retry] = reads.renew_overdue_rounds(8)
+    contexts = [context, first_retry, second_retry]
+    assert len(set(contexts)) == 3
+    reads.record_read_index(contexts[answered_attempt], 9, 2)
+    assert reads.pop_ready_readers(9, 2) == ["reader"]
     assert reads.renew_overdue_rounds(20) == []
 
 

@@ -36,10 +36,12 @@ class RecordingEffects:
     def __init__(self, durable: DurableState) -> None:
         self.durable = durable
         self.messages = []
+        self.encoded = []
         self.discarded = []
 
     def send(self, messages):
         self.durable.refresh()
+        self.encoded += messages
         self.messages += [(read_message(message), self.durable.hard_state) for _, message in messages]
 
     def discard_checkpoint(self, directory):
@@ -278,3 +280,47 @@ def test_follower_detects_that_its_log_lacks_acknowledged_entries():
     assert follower.core.status().last_index == 7
     with pytest.raises(LogRolledBack):
         follower.lost_entries.check_leader_response(2, GetAcknowledgedResponse(term=2, index=7))
+
+
+def test_late_heartbeat_response_confirms_no_read_after_a_repeated_request():
+    nodes = {node_id: replica(node_id, [1, 2, 3], [4]) for node_id in (1, 2, 3, 4)}
+
+    def take(sender: int, receiver: int) -> list[bytes]:
+        sent = nodes[sender][1]
+        messages = [message for to, message in sent.encoded if to == receiver]
+        sent.encoded = [(to, message) for to, message in sent.encoded if to != receiver]
+        return messages
+
+    def deliver(sender: int, receiver: int) -> None:
+        nodes[receiver][0].process_events([PeerMessages(sender, take(sender, receiver), 0)])
+
+    def request_read(context: bytes) -> None:
+        learner.core.read_index([context])
+        learner.process_events([])
+        deliver(4, 1)
+
+    def list_answered_reads() -> list[bytes]:
+        learner.core.step(1, take(1, 4))
+        contexts = [context for _, context in learner.core.ready().read_states]
+        learner.core.advance()
+        return contexts
+
+    learner = nodes[4][0]
+    nodes[1][0].core.campaign()
+    for _ in range(6):
+        for peer in (2, 3, 4):
+            deliver(1, peer)
+            deliver(peer, 1)
+
+    request_read(b"first")
+    deliver(1, 2)
+    deliver(1, 3)
+    deliver(2, 1)
+    assert list_answered_reads() == [b"first"]
+    request_read(b"second")
+    request_read(b"first")
+    deliver(3, 1)
+    assert list_answered_reads() == []
+    deliver(1, 2)
+    deliver(2, 1)
+    assert list_answered_reads() == [b"second", b"first"]
