@@ -1262,12 +1262,15 @@ class PromoteResponse(Model[standby_pb2.PromoteResponse], message=standby_pb2.Pr
     Attributes:
         replication: ``Replication | None``.
         warnings: ``list[str]``. Up to 50 human-readable warnings.
-        paused_policies: ``list[str]``. The new primary is not backed up until these policies are resumed.
+        paused_policies: ``list[str]``. The policies that make no backups until they are resumed: those that were paused
+            on the old primary, and those whose repository cannot be written. A staging standby resumes none.
+        resumed_policies: ``list[str]``. The policies that this call has resumed.
     """
 
     replication: Replication | None
     warnings: list[str]
     paused_policies: list[str]
+    resumed_policies: list[str]
 
 
 class ReadableSnapshot(Model[snapshot_records_pb2.ReadableSnapshot], message=snapshot_records_pb2.ReadableSnapshot):

@@ -1,7 +1,10 @@
 """Starts a standby of a test cluster, and waits for it."""
 
+import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +14,8 @@ from dev.harness.waiting import until
 from quiesce.client.admin import to_status_protos
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.node_pb2 import NodeStatus
+from quiesce_coordinator.scheduling.store import PolicyStore
+from quiesce_core.server.daemon_client import DaemonClient
 
 
 @contextmanager
@@ -29,6 +34,18 @@ def seed_standby(standby: Cluster, *restore_options: str) -> None:
     answer = quiesce("restore", "--standby", *members, *addresses, *restore_options, timeout_s=3_600)
     assert not answer.code, answer
     standby.wait_until_serving()
+
+
+def keep_policies_paused(standby: RunningCluster) -> None:
+    """Keep a promotion from resuming the policies, for tests of the time before the new primary's first backup."""
+
+    async def mark_policies() -> None:
+        async with DaemonClient(standby.addresses.split(",")) as client:
+            store = PolicyStore(client)
+            for policy in await store.load_policies():
+                await store.update_policy(policy.spec.name, partial(replace, was_paused=True))
+
+    asyncio.run(mark_policies())
 
 
 def wait_for_indexes(standby: RunningCluster) -> None:

@@ -117,6 +117,7 @@ LIMITS = {
     "Policy.warnings": 8,
     "PolicySpec.copy_to": 8,
     "PolicySpec.assertions": ASSERTIONS,
+    "PromoteResponse.resumed_policies": 16,
     "PromoteResponse.paused_policies": 16,  # 1,000 names of 64 bytes are as long as 16 texts.
     "PromoteResponse.warnings": 50,
     "Replication.open_statements": 20,

@@ -185,6 +185,7 @@ class PromoteResponse(_message.Message):
     REPLICATION_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
     PAUSED_POLICIES_FIELD_NUMBER: _builtins.int
+    RESUMED_POLICIES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def replication(self) -> _changes_pb2.Replication: ...
     @_builtins.property
@@ -193,7 +194,13 @@ class PromoteResponse(_message.Message):
 
     @_builtins.property
     def paused_policies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The new primary is not backed up until these policies are resumed."""
+        """The policies that make no backups until they are resumed: those that were paused on the old primary, and those
+        whose repository cannot be written. A staging standby resumes none.
+        """
+
+    @_builtins.property
+    def resumed_policies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The policies that this call has resumed."""
 
     def __init__(
         self,
@@ -201,10 +208,11 @@ class PromoteResponse(_message.Message):
         replication: _changes_pb2.Replication | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         paused_policies: _abc.Iterable[_builtins.str] | None = ...,
+        resumed_policies: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["replication", b"replication"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["paused_policies", b"paused_policies", "replication", b"replication", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["paused_policies", b"paused_policies", "replication", b"replication", "resumed_policies", b"resumed_policies", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -90,7 +90,7 @@ class StandbyServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Promote(self, request, context):
-        """On the standby: applies the remaining changes, and starts accepting writes.
+        """On the standby: applies the remaining changes, starts accepting writes, and resumes the policies.
         The stream contains one result. It is a stream so that it can carry keepalives, because the call can take long.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

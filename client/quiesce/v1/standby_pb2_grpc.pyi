@@ -50,7 +50,7 @@ class StandbyStub:
     token.
     """
     Promote: _grpc.UnaryStreamMultiCallable[_standby_pb2.PromoteRequest, _standby_pb2.PromoteResponse]
-    """On the standby: applies the remaining changes, and starts accepting writes.
+    """On the standby: applies the remaining changes, starts accepting writes, and resumes the policies.
     The stream contains one result. It is a stream so that it can carry keepalives, because the call can take long.
     """
 
@@ -75,7 +75,7 @@ class StandbyAsyncStub(StandbyStub):
     token.
     """
     Promote: _aio.UnaryStreamMultiCallable[_standby_pb2.PromoteRequest, _standby_pb2.PromoteResponse]  # type: ignore[assignment]
-    """On the standby: applies the remaining changes, and starts accepting writes.
+    """On the standby: applies the remaining changes, starts accepting writes, and resumes the policies.
     The stream contains one result. It is a stream so that it can carry keepalives, because the call can take long.
     """
 
@@ -121,7 +121,7 @@ class StandbyServicer(metaclass=_abc_1.ABCMeta):
         request: _standby_pb2.PromoteRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_standby_pb2.PromoteResponse], _abc.AsyncIterator[_standby_pb2.PromoteResponse]]:
-        """On the standby: applies the remaining changes, and starts accepting writes.
+        """On the standby: applies the remaining changes, starts accepting writes, and resumes the policies.
         The stream contains one result. It is a stream so that it can carry keepalives, because the call can take long.
         """
 

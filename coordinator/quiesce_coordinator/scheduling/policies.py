@@ -102,6 +102,8 @@ class BackupPolicy:
     last_epoch: int = 0
     # When the settings were created or last changed, in Unix milliseconds. 0 if the stored policy has no such time.
     changed_ms: int = 0
+    # Only while `is_paused_since_restore`: the policy was paused in the original cluster too.
+    was_paused: bool = False
 
     @classmethod
     def from_spec(cls, spec: PolicySpec, now_ms: int) -> BackupPolicy:
@@ -118,6 +120,11 @@ class BackupPolicy:
     def is_paused_since_restore(self) -> bool:
         """Whether the policy was restored with the cluster, and has not been resumed since."""
         return self.paused and not self.backups.since_ms
+
+    @property
+    def resumes_at_promotion(self) -> bool:
+        """Whether the policy was active in the original cluster, and only the restore has paused it."""
+        return self.is_paused_since_restore and not self.was_paused
 
     @property
     def repositories(self) -> list[str]:
@@ -244,6 +251,7 @@ class BackupPolicy:
             PolicyRuns(Timetable(decided_ms=0, paused=True)),
             drills=PolicyRuns(Timetable(decided_ms=0)) if self.spec.HasField("drill") else None,
             events=(PolicyEvent(0, text),),
+            was_paused=self.paused,
         )
 
     def with_event(self, now_ms: int, text: str) -> BackupPolicy:

@@ -3,7 +3,7 @@
 In a planned switchover, the demotion returns a token, which is its position in the log. The standby is promoted once
 it reaches that position. A failover (`force`) promotes the standby without the primary's help.
 
-No call keeps state in this process. Each one reads the role, writes at most a marker, and changes the role last, so it
+No call keeps state in this process. Each one reads the role, writes at most a marker, and then changes the role, so it
 can be repeated after a crash at any step. See docs/decisions/0180.
 """
 
@@ -38,6 +38,7 @@ from quiesce_coordinator.scheduling.policies import find_continuous_policy
 from quiesce_coordinator.standby.failover import REPOSITORY_TIMEOUT_S, Failover
 from quiesce_coordinator.standby.fencing import Fencing, sign_marker
 from quiesce_coordinator.standby.readiness import SwitchoverCheck
+from quiesce_coordinator.standby.resumption import PolicyResumption, resume_policies
 from quiesce_coordinator.standby.supervisor import StandbySupervisor
 from quiesce_coordinator.upkeep.copier import Copier
 from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkPostponed, WorkQueue
@@ -181,10 +182,10 @@ class StandbyService(StandbyServicer):
     # --- on the standby
 
     async def Promote(self, request: PromoteRequest, context: Context) -> AsyncIterator[PromoteResponse]:
-        """Promote this standby to primary, and yield warnings about work that the promotion interrupted.
+        """Promote this standby to primary, resume its policies, and yield warnings about interrupted work.
 
         With `force`, this is a failover. Otherwise it is a planned switchover, and `after` is the token from the
-        primary's demotion. Repeating the call after a successful promotion changes nothing.
+        primary's demotion. Repeating the call after a promotion only resumes the policies that are still waiting.
         """
         has_failover_options = request.without_catch_up or request.allow_obsolete or request.dry_run
         if not request.force and (not request.HasField("after") or has_failover_options):
@@ -207,7 +208,12 @@ class StandbyService(StandbyServicer):
             await self._change_role(ChangeRoleRequest(promote=ChangeRoleRequest.Promotion()))
 
         replication = await self._admin.get_replication()
+        resumption = PolicyResumption()
         if not request.dry_run:
+            # The policies of a staging standby name the repositories of production.
+            if not replication.source.staging:
+                resumption = await resume_policies(self._context)
+            warnings += resumption.warnings
             databases = await self._client.raw.list_databases(all=True)
             for database in databases:
                 warnings += _describe_interrupted_statements(replication, database)
@@ -215,6 +221,7 @@ class StandbyService(StandbyServicer):
         yield PromoteResponse(
             replication=replication,
             warnings=islice(dict.fromkeys(warnings), _MAX_WARNINGS),
+            resumed_policies=resumption.resumed,
             paused_policies=[policy.spec.name for policy in await self._policies.load_policies() if policy.paused],
         )
 

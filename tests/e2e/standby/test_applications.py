@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from dev.harness.archiving import CONTINUOUS_POLICY, wait_until_restorable
+from dev.harness.archiving import wait_until_restorable
 from dev.harness.cluster import Cluster
 from dev.harness.standby import read_newest_status, seed_standby, wait_for_standby
 from dev.harness.waiting import until
@@ -93,7 +93,6 @@ def test_one_client_writes_through_two_switchovers(primary: Cluster, standby: Cl
         with keep_writing(application) as acknowledged:
             switch_over(primary, standby, acknowledged)
             primary.kill()
-            Shop(standby).run("policies", "update", CONTINUOUS_POLICY, "--resume")
             wait_until_restorable(standby)
             options = {"repository": str(primary.repository)}
             back = stack.enter_context(

@@ -1,5 +1,6 @@
 """What a forced promotion keeps, refuses and reports."""
 
+import json
 import shutil
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -8,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from dev.harness.archiving import wait_until_restorable
+from dev.harness.archiving import CONTINUOUS_POLICY, turn_on, wait_until_restorable
 from dev.harness.cluster import Cluster
 from dev.harness.standby import open_standby, seed_standby
 from quiesce import RID
@@ -60,6 +61,28 @@ def test_failover_uses_all_repositories_and_reports_what_is_missing(primary: Clu
             client.database(DATABASE).write([update(_FIRST_PERSON, document, expected_version=lost_version - 1)])
             with pytest.raises(StaleVersion):
                 client.database(DATABASE).write([update(_FIRST_PERSON, document, expected_version=lost_version)])
+
+
+def test_promotion_resumes_the_policies_that_were_active_and_can_write(tmp_path: Path) -> None:
+    with Cluster(tmp_path / "primary", size=1, repositories=["local"]) as primary:
+        run = Shop(primary).run
+        yearly = ("--cron", "0 0 1 1 *")
+        run("policies", "create", "idle", *yearly)
+        run("policies", "update", "idle", "--pause")
+        run("policies", "create", "onsite", *yearly, "--repository", "local")
+        turn_on(primary)
+        options = {"repository": str(primary.repository), "repositories": f"local={tmp_path / 'lost'}"}
+        with Cluster(tmp_path / "standby", size=1, await_restore=True, coordinator_options=options) as standby:
+            seed_standby(standby)
+            primary.kill()
+            result = json.loads(Shop(standby).run(*_PROMOTE, "--output", "json").splitlines()[-1])
+            assert (result["resumed_policies"], result["paused_policies"]) == ([CONTINUOUS_POLICY], ["idle", "onsite"])
+            assert "`onsite` stays paused, because repository `local` cannot be written" in str(result["warnings"])
+            wait_until_restorable(standby)
+
+            # Repeating the promotion does not overrule the operator.
+            Shop(standby).run("policies", "update", CONTINUOUS_POLICY, "--pause")
+            assert "Resumed" not in Shop(standby).run(*_PROMOTE)
 
 
 @pytest.mark.long

@@ -10,7 +10,7 @@ import pytest
 from dev.harness.archiving import CONTINUOUS_POLICY, wait_until_restorable
 from dev.harness.cli import refused
 from dev.harness.cluster import Cluster
-from dev.harness.standby import open_standby, read_newest_status, wait_for_standby
+from dev.harness.standby import keep_policies_paused, open_standby, read_newest_status, wait_for_standby
 from quiesce import AsyncCoordinator
 from quiesce.errors import NameInUse, PromotionNotArchived, ReadOnlyCluster, UndoConflict, UnknownStatement
 from quiesce.records.changes import format_statement_id
@@ -70,6 +70,7 @@ def test_history_and_undo_continue_across_two_promotions(primary: Cluster, stand
 
     # A failover. The old primary accepts one more write, and archives it later.
     primary.coordinator.stop()
+    keep_policies_paused(standby)
     Shop(standby).run("standby", "promote", "--force", "--yes")
     lost = set_field(primary, "name = 'lost'")
     primary.coordinator.start()
@@ -91,7 +92,6 @@ def test_history_and_undo_continue_across_two_promotions(primary: Cluster, stand
     with open_standby(tmp_path / "back", str(primary.repository), size=1) as back:
         token = run_json(standby, "standby", "demote", "--allow-undeclared", "--yes")["token"]
         Shop(back).run("standby", "promote", "--after", token)
-        Shop(back).run("policies", "update", CONTINUOUS_POLICY, "--resume")
         assert undo(back, wrong_city) is None
         later_undos = [undo(back, statement_id) for statement_id in reversed([wrong_name, *early_ids])]
         assert read_person(back).document() == original.document()

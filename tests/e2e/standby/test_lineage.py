@@ -7,7 +7,7 @@ import pytest
 
 from dev.harness.archiving import CONTINUOUS_POLICY, read_report, wait_for_report
 from dev.harness.cluster import Cluster
-from dev.harness.standby import open_standby, read_newest_status
+from dev.harness.standby import keep_policies_paused, open_standby, read_newest_status
 from dev.harness.waiting import until
 from quiesce.errors import OutsideRecoveryWindow, SeveralClusters
 from quiesce.records.recovery_target import parse_target
@@ -54,6 +54,7 @@ def test_time_after_a_switchover_never_means_the_old_primary(tmp_path: Path) -> 
         # A coordinator that starts in a demoted cluster must keep the recovery window up to date, too.
         old.cluster.coordinator.stop()
         old.cluster.coordinator.start()
+        keep_policies_paused(cluster)
         new.run("standby", "promote", "--after", token)
         unprotected = new.insert("b", wait=False)
         resume_backups(new)
@@ -102,6 +103,7 @@ def test_reading_split_brain_writes_requires_source_cluster(tmp_path: Path) -> N
         with open_standby(tmp_path / "new", copy, size=1) as cluster:
             new = Shop(cluster)
             old.cluster.coordinator.stop()
+            keep_policies_paused(cluster)
             new.run("standby", "promote", "--force", "--yes")
             new.insert("b", wait=False)
             split = old.insert("x", wait=False)

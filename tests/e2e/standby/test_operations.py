@@ -160,7 +160,6 @@ def test_failover_after_a_rotation_of_the_authority(reader: ProductionReader, pr
     site.try_run("--context", "shop", "databases", "create", "late")
     with site.connect_application(2) as client:
         write_person(client, 100)
-    site.run("policies", "update", POLICY, "--resume")
     reader.wait_for("quiesce --context shop status", "replaced it")
     wait_for_site_archive(site)
     wait_for_copy(site)

@@ -20,7 +20,7 @@ def test_rehearsal_leaves_no_marker_and_gets_no_users(production: Production, tm
         create_token(production, "late", "reader")
         write_person(client, 100)
         wait_for_standby(production, site)
-        site.run("standby", "promote", "--force", "--yes")
+        assert "Resumed" not in site.run("standby", "promote", "--force", "--yes")
         with site.client() as staging:
             assert read_databases(staging) == read_databases(client)
             write_person(staging, 101)

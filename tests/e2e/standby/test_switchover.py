@@ -14,7 +14,7 @@ from dev.harness.archiving import CONTINUOUS_POLICY, read_report, turn_on, wait_
 from dev.harness.cluster import Cluster
 from dev.harness.s3_proxy import running_proxy
 from dev.harness.s3_server import running_s3
-from dev.harness.standby import open_standby, read_newest_status, wait_for_standby
+from dev.harness.standby import keep_policies_paused, open_standby, read_newest_status, wait_for_standby
 from dev.harness.waiting import until
 from quiesce.errors import NotAuthenticated, ReadOnlyCluster
 from quiesce.records import create
@@ -103,6 +103,7 @@ def switch_under_load(old: Cluster, new: Cluster, first_number: int) -> list[Wri
 def test_two_switchovers_under_load_lose_nothing(primary: Cluster, standby: Cluster, tmp_path: Path) -> None:
     """cloudnative-pg/cloudnative-pg#9273. The old primary keeps running, and has a snapshot from after the seed."""
     Shop(primary).run("backup")
+    keep_policies_paused(standby)
     writers = switch_under_load(primary, standby, 1_000_000)
     assert "has taken over" in read_refusal(primary, "standby", "cancel-demotion")
     restore = ("restore", "--repository", str(primary.repository), "--data", "restored", "--dry-run", "--at", "end")

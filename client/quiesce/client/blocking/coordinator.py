@@ -1189,7 +1189,8 @@ class Standby(base.Blocking[AsyncStandby]):
             wait: how long to wait for the standby to catch up.
 
         Returns:
-            The new state in `replication`, with `warnings` and the names of the `paused_policies`.
+            The new state in `replication`, with `warnings` and the names of the `resumed_policies` and of the
+            `paused_policies`, which make no backups until you resume them.
 
         Raises:
             StandbyObsolete: another standby was promoted, or the primary was restored.

@@ -162,6 +162,8 @@ def promote_standby(
     Use --after for a planned switchover, or --force if the primary has failed. Before you use --force, stop the old
     primary if you can. If it is unreachable but still running, it will keep accepting writes. If the command fails,
     run it again.
+
+    The command resumes the policies that were active and whose repository it can write, and names the others.
     """
     if force == bool(after):
         raise click.UsageError("Specify either --after TOKEN for a planned switchover, or --force for a failover.")
@@ -174,10 +176,12 @@ def promote_standby(
     result = promote(after, without_catch_up=without_catch_up, wait=wait_ms / 1000).proto
 
     lines = [f"Promoted. The data includes the old primary's writes up to {_format_reached(result)}."]
+    if result.resumed_policies:
+        lines.append(f"Resumed policies: {', '.join(result.resumed_policies)}.")
     lines += (f"Warning: {warning}" for warning in result.warnings)
     if result.paused_policies and not result.replication.source.staging:
         commands = (shlex.join(["quiesce", "policies", "update", name, "--resume"]) for name in result.paused_policies)
-        lines.append(f"New writes are not backed up until you resume the policies: {' && '.join(commands)}")
+        lines.append(f"Paused policies make no backups until you resume them: {' && '.join(commands)}")
     output.print_result(result, "\n".join(lines))
 
 
