@@ -20,7 +20,7 @@ from quiesce.errors import (
     UnknownRecord,
 )
 from quiesce.records import RID, Document, Record, arguments, encode_document, update
-from quiesce.records.record import remove_assigned_keys
+from quiesce.records.record import check_read_version, remove_assigned_keys
 from quiesce.v1.records_pb2 import Operation
 
 # Returns the new fields of a record, or None to leave the record unchanged.
@@ -135,6 +135,8 @@ class RecordChange:
                 f"not {arguments.describe_value(new_fields)}"
             )
         arguments.refuse_update_operators(new_fields)
+        # A function that returns a record from an earlier read would return it again, so this is not retried.
+        check_read_version(new_fields, self._rid, self._base_record.version)
         if "@class" in self._base_record:
             new_fields = {"@class": self._base_record["@class"], **new_fields}
         body = encode_document(remove_assigned_keys(new_fields), where=str(self._rid))

@@ -8,7 +8,7 @@ from typing import Any, Protocol
 from quiesce.errors import InvalidRequest
 from quiesce.records import arguments
 from quiesce.records.encoding import encode_document, encode_key
-from quiesce.records.record import remove_assigned_keys
+from quiesce.records.record import find_read_version, remove_assigned_keys
 from quiesce.records.temporary_ids import is_valid_temporary_id
 from quiesce.records.types import RID
 from quiesce.v1 import records_pb2
@@ -232,8 +232,9 @@ def update(
     Args:
         rid: the id of the record.
         document: all fields of the record, including `@class` if it has a class. Pass bytes for a blob's content or
-            an encoded body. The keys `@rid` and `@version` are ignored. A datetime is truncated to milliseconds.
-        expected_version: fail with StaleVersion unless the record is at this version.
+            an encoded body. A datetime is truncated to milliseconds.
+        expected_version: fail with StaleVersion unless the record is at this version. The default is the document's
+            `@version`, unless its `@rid` is another record's. To overwrite any version, pass `record.document()`.
         unsafe: treat a vertex or an edge like any other record. This can leave an edge with one end.
 
     Returns:
@@ -244,7 +245,7 @@ def update(
         InvalidRequest: the document consists of MongoDB's update operators, such as `$set`.
 
     Example:
-        >>> [written] = shop.write([update(ada.rid, {**ada, "born": 1816}, expected_version=ada.version)])
+        >>> [written] = shop.write([update(ada.rid, {**ada, "born": 1816})])
         >>> written.version
         2
     """
@@ -254,6 +255,8 @@ def update(
         body = document
     else:
         arguments.refuse_update_operators(document)
+        if expected_version is None:
+            expected_version = find_read_version(document, rid)
         body = encode_document(remove_assigned_keys(document), where=rid)
     return arguments.build_operation(
         "update",

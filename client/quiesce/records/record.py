@@ -5,9 +5,11 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any, Self, cast
 
-from quiesce.errors import InvalidRequest
+from quiesce.errors import InvalidRequest, StaleVersion
+from quiesce.records import arguments
 from quiesce.records.decoding import decode_document
 from quiesce.records.encoding import encode_document
+from quiesce.records.normalization import normalize_value
 from quiesce.records.types import RID, Document, build_pydantic_hook
 from quiesce.v1 import records_pb2
 
@@ -230,6 +232,35 @@ def remove_assigned_keys(document: Mapping[str, Any]) -> dict[str, Any]:
     for key in _ASSIGNED_KEYS:
         fields.pop(key, None)
     return fields
+
+
+def find_read_version(document: Mapping[str, Any], rid: RID) -> int | None:
+    """Return the version at which `document` was read from the record `rid`, or None if it does not say.
+
+    The `@version` of a copy of another record says nothing about this record, so it is ignored.
+
+    Raises:
+        InvalidRequest: `@version` is not a version number.
+    """
+    version = normalize_value(document.get("@version"))
+    if version is None:
+        return None
+    source = normalize_value(document.get("@rid"))
+    if isinstance(source, str) and source.removeprefix("#") != rid.removeprefix("#"):
+        return None
+    # A DataFrame turns integers into floats if their column has a gap.
+    if isinstance(version, float) and version.is_integer():
+        version = int(version)
+    if isinstance(version, bool) or not isinstance(version, int) or not 0 <= version < 1 << 64:
+        raise arguments.build_argument_error("@version", "the integer version that was read", version)
+    return int(version)
+
+
+def check_read_version(document: Mapping[str, Any], rid: RID, stored_version: int) -> None:
+    """Raise StaleVersion if `document` was read from the record `rid` at another version than the stored one."""
+    read_version = find_read_version(document, rid)
+    if read_version not in (None, stored_version):
+        raise StaleVersion(rid=rid, actual=stored_version, expected=read_version)
 
 
 def _check_has_fields(record: Record | RawRecord) -> None:

@@ -9,6 +9,7 @@ from typing import Any
 
 from quiesce.errors import StatementNotSupported, UnfitValue
 from quiesce.records import RID, Document, LinkBag
+from quiesce.records.record import check_read_version
 from quiesce.records.schema import Schema
 from quiesce.records.temporary_ids import NO_TARGET
 from quiesce.records.types import is_string
@@ -49,7 +50,7 @@ from quiesce.v1.databases_pb2 import PropertyDefinition
 
 # Assigning past the end of a list pads it with at most this many nulls.
 MAX_LIST_GAP = 1_000
-# CONTENT and MERGE ignore these keys, so that they accept a record as it was read.
+# CONTENT and MERGE do not store these keys, so that they accept a record as it was read.
 _RECORD_ATTRIBUTES = ("@class", "@rid", "@version", "@type")
 
 
@@ -79,6 +80,7 @@ def build_updated_document(
     Raises:
         UnfitValue: a value cannot be converted to the type of its property, or a path does not exist.
         StatementNotSupported: a path leads into another record.
+        StaleVersion: the map of CONTENT or MERGE was read from another version of the record.
     """
     document = copy.deepcopy(record.document)
     _apply_changes(RecordRow(record.rid, record.version, document, record.kind), changes, context)
@@ -171,6 +173,9 @@ class _DocumentEditor:
         fields = self._evaluate(content)
         if not isinstance(fields, Mapping):
             raise UnfitValue(detail=f"CONTENT and MERGE take a map, not `{to_text(fields)[:100]}`")
+        row = self._row
+        if isinstance(row, RecordRow) and row.rid.position >= 0:
+            check_read_version(fields, row.rid, row.version)
         return {
             name: self._converter.convert_field(self._document, name, value)
             for name, value in fields.items()

@@ -48,6 +48,33 @@ def test_exist_ok_keeps_the_database(nodes, ada) -> None:
             client.create_database("shop")
 
 
+WRITE_BACKS = {
+    "update": lambda shop, rid, fields: shop.write([update(rid, fields)]),
+    "change": lambda shop, rid, fields: shop.change(rid, lambda _: fields),
+    "transaction": lambda shop, rid, fields: shop.run_transaction(lambda tx: tx.write([update(rid, fields)])),
+    "content": lambda shop, rid, fields: shop.command(f"UPDATE {rid} CONTENT ?", [fields]),
+    "merge": lambda shop, rid, fields: shop.run_transaction(lambda tx: tx.command(f"UPDATE {rid} MERGE ?", [fields])),
+}
+
+
+@pytest.mark.parametrize("route", WRITE_BACKS)
+def test_writing_back_a_record_keeps_a_concurrent_write(shop, ada, route: str) -> None:
+    write_back = WRITE_BACKS[route]
+    shop.command(INCREMENT)
+    for stale in ({**ada, "name": "Eve"}, {"@class": "Person", "@version": 1.0, "name": "Eve"}):
+        with pytest.raises(errors.StaleVersion):
+            write_back(shop, ada.rid, stale)
+    with pytest.raises(errors.InvalidRequest, match="`@version` must be"):
+        write_back(shop, ada.rid, {**ada, "@version": "2"})
+    write_back(shop, ada.rid, {**shop.get_one(ada.rid), "name": "Eve"})
+    assert shop.get_one(ada.rid) == {**ada, "@version": 3, "name": "Eve", "visits": 1}
+
+    # The version of another record is no precondition.
+    [alan] = shop.write([NEW_ALAN])
+    write_back(shop, alan.rid, shop.get_one(ada.rid) | {"name": "Copy"})
+    assert shop.get_one(alan.rid)["name"] == "Copy"
+
+
 def test_single_value_is_refused_as_parameters(shop, ada) -> None:
     for parameters in ("A", ada.rid, 5, {"A"}):
         with pytest.raises(errors.InvalidRequest, match="`parameters` must be a list"):

@@ -64,7 +64,7 @@ def test_rows_of_a_data_frame_can_be_written_back() -> None:
     rows: Any = pd.DataFrame(people).convert_dtypes().to_dict("records")
     for person, row in zip(people, rows, strict=True):
         assert create(row).create.body == person.body
-        assert update(row["@rid"], row) == update(person.rid, person.body)
+        assert update(row["@rid"], row) == update(person.rid, person.body, expected_version=person.version)
 
 
 def test_a_blob_is_not_overwritten_with_its_dict() -> None:
