@@ -17,13 +17,15 @@ from quiesce_core.base.leases import LEARNER_BACKUP_LEVEL
 from quiesce_core.recovery.undo_ids import UNDO_LEVEL
 
 # The highest level that this version supports. Raise it together with the first command, field or rule that needs it.
-LEVEL = 5
+LEVEL = 6
 # The level of a new or restored store. It does not follow `LEVEL`, because initial members may run different versions.
 FIRST_LEVEL = 4
 # The command types that require a level above `FIRST_LEVEL`.
 _COMMAND_LEVELS = {"replace_definition": UNDO_LEVEL, "set_backup_replica": LEARNER_BACKUP_LEVEL}
 # The level that `ChangeAccount.keeps_administrator` requires.
 _KEEPS_ADMINISTRATOR_LEVEL = 5
+# The level from which writes check unsupported regexps, and both stored forms of a DATE.
+_STRICT_VALUES_LEVEL = 6
 
 
 def compute_next_level(
@@ -58,6 +60,11 @@ def can_keep_administrator(cluster_level: ClusterLevel) -> bool:
 def can_back_up_learners(cluster_level: ClusterLevel) -> bool:
     """Return whether all members accept a learner as the node of a backup lease, and as a diverged node."""
     return cluster_level.level >= LEARNER_BACKUP_LEVEL
+
+
+def has_strict_values(cluster_level: ClusterLevel) -> bool:
+    """Return whether all members refuse values that a regexp cannot check, and treat twin DATEs as one key."""
+    return cluster_level.level >= _STRICT_VALUES_LEVEL
 
 
 def get_write_level(request: WriteRequest) -> int:

@@ -111,9 +111,11 @@ class CallDispatcher:
         total_s = self._limit_timeout(total_s)
         return RetryState(operation, idempotency, clocks.monotonic(), total_s, self._random)
 
-    async def call_any_node[ResponseT: Message](self, call: RpcCall[ResponseT]) -> ResponseT:
+    async def call_any_node[ResponseT: Message](
+        self, call: RpcCall[ResponseT], timeout_s: float | None = None
+    ) -> ResponseT:
         """Send a call to any serving node, with retries."""
-        attempts = self.new_retry_state(call.method.operation, call.idempotency)
+        attempts = self.new_retry_state(call.method.operation, call.idempotency, timeout_s)
         response: ResponseT = await self.call_with_retries(build_selector(call), call.request, attempts)
         return response
 

@@ -86,7 +86,10 @@ class AsyncDatabase:
         """
         timeout_s = self._raw.resolve_timeout(timeout)
         response = await self._raw.get(self.name, ids, stale=stale, min_index=min_index, timeout_s=timeout_s)
-        return GetResult.from_records(response.index, map(Record.from_proto, response.records))
+        result = GetResult.from_records(response.index, map(Record.from_proto, response.records))
+        if digest := response.value_rules_digest:
+            await self._raw.value_rules.restore_dates(self.name, digest, result.values(), timeout_s)
+        return result
 
     async def get_one(
         self, rid: RID | str, *, stale: bool = False, min_index: int = 0, timeout: Duration | None = None
@@ -167,7 +170,11 @@ class AsyncDatabase:
             # A write whose call timed out or was cancelled must not take effect after this read.
             await self._raw.writes.wait_for_abandoned_writes(attempts)
         response = await self._raw.calls.call_with_retries(lambda node: node.lookup, request, attempts)
-        return LookupResult.from_proto(response)
+        result = LookupResult.from_proto(response)
+        if digest := response.value_rules_digest:
+            records = (record for matches in result for record in matches)
+            await self._raw.value_rules.restore_dates(self.name, digest, records, attempts.timeout_s)
+        return result
 
     def scan(
         self,
@@ -249,7 +256,7 @@ class AsyncDatabase:
             1
         """
         with note_interrupt(UNCERTAIN_WRITE):
-            return await self._raw.write(self.name, operations, timeout_s=self._raw.resolve_timeout(timeout))
+            return await self._raw.value_rules.write(self.name, operations, self._raw.resolve_timeout(timeout))
 
     async def change(self, rid: RID | str, function: ChangeFunction, *, timeout: Duration | None = None) -> Record:
         """Update a record by applying a function to it, without overwriting concurrent changes.
@@ -313,7 +320,8 @@ class AsyncDatabase:
             ['delete']
         """
         request = build_watch_request(self.name, after)
-        return stream_events(self._raw.calls, request, progress=progress)
+        events = stream_events(self._raw.calls, request, progress=progress)
+        return self._raw.value_rules.restore_watched_dates(self.name, events)
 
     # --- SQL and transactions
 

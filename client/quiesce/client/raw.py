@@ -14,6 +14,7 @@ from quiesce.client.calls import CallDispatcher, fetch_pages
 from quiesce.client.results import WriteResult, scan_batches
 from quiesce.client.retries import LOST_ATTEMPT, RetryState
 from quiesce.client.sql.options import StatementOptions
+from quiesce.client.value_rules import ValueRules
 from quiesce.client.watch import RawWatchEvent, build_watch_request, stream_raw_events
 from quiesce.client.writes import SessionWriter, check_batch
 from quiesce.durations import POLL_S
@@ -57,6 +58,7 @@ class AsyncRawClient:
         self.writes = writes
         # Cached definitions by database name, oldest first. `sql.single_reads` plans queries with them.
         self.definitions: dict[str, KnownDefinition] = {}
+        self.value_rules = ValueRules(self)
 
     def resolve_timeout(self, timeout: Duration | None) -> float:
         """Convert a `timeout` argument to seconds. None means the client's default timeout."""
@@ -68,10 +70,10 @@ class AsyncRawClient:
         pages = await fetch_pages(self.calls.call_any_node, call)
         return [database for page in pages for database in page.databases]
 
-    async def get_definition(self, name: str) -> databases_pb2.Database:
+    async def get_definition(self, name: str, *, timeout_s: float | None = None) -> databases_pb2.Database:
         """Return the record clusters, classes and indexes of a database."""
         arguments.check_text("name", name, "a database name")
-        return await self.calls.call_any_node(rpc.Databases.Get(name=name, max_response_bytes=MESSAGE_BYTES))
+        return await self.calls.call_any_node(rpc.Databases.Get(name=name, max_response_bytes=MESSAGE_BYTES), timeout_s)
 
     async def create_database(
         self, name: str, *, importing: bool = False, request_id: str = ""
@@ -105,9 +107,10 @@ class AsyncRawClient:
         undoes: Sequence[int] = (),
         undoes_period: StatementPeriod | None = None,
         statement_continues: bool = False,
+        value_rules_digest: bytes = b"",
         timeout_s: float | None = None,
     ) -> WriteResult:
-        """Apply operations like `AsyncDatabase.write`, optionally as one part of a larger statement.
+        """Apply operations exactly as given, without defaults, optionally as one part of a larger statement.
 
         Args:
             database: the database name.
@@ -122,6 +125,7 @@ class AsyncRawClient:
             undoes_period: replaces `undoes` if there are more than 10,000 statements.
             statement_continues: whether more writes of this statement follow. If a failover loses them, it reports the
                 statement as incomplete.
+            value_rules_digest: fail with InvalidRequest unless the schema has this digest (default: no check).
             timeout_s: the time limit for the whole call (default: the client's timeout).
         """
         operations = arguments.check_list("operations", operations, _OPERATIONS_HINT)
@@ -138,6 +142,7 @@ class AsyncRawClient:
                 undoes=undoes,
                 undoes_period=undoes_period,
                 statement_continues=statement_continues,
+                value_rules_digest=value_rules_digest,
             )
         )
 

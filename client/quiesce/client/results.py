@@ -12,6 +12,8 @@ from quiesce.client.retries import is_outcome_ambiguous
 from quiesce.errors import QuiesceError
 from quiesce.records import RID, Record
 from quiesce.records.changes import WatchToken
+from quiesce.records.record import restore_dates
+from quiesce.records.schema import Schema
 from quiesce.records.types import build_pydantic_hook
 from quiesce.rpc.method import Idempotency
 from quiesce.v1 import records_pb2
@@ -131,6 +133,8 @@ class _ScanProgress:
 
     log_index = 0
     watch_token: WatchToken | None = None
+    # Set only if the database's time zone is not UTC.
+    _local_schema: Schema | None = None
 
     def _open_batch(self, encoded: bytes) -> Iterator[records_pb2.Record]:
         batch = ScanResponse.FromString(encoded)
@@ -138,7 +142,13 @@ class _ScanProgress:
         if not self.log_index and batch.HasField("watch_token"):
             self.watch_token = WatchToken.from_message(batch.watch_token)
         self.log_index = batch.index
+        if batch.HasField("database") and (schema := Schema(batch.database)).time_zone_name != "UTC":
+            self._local_schema = schema
         return iter(batch.records)
+
+    def _decode(self, message: records_pb2.Record) -> Record:
+        record = Record.from_proto(message)
+        return record if self._local_schema is None else restore_dates(record, self._local_schema)
 
 
 class AsyncScan(_ScanProgress, AsyncIterator[Record]):
@@ -161,7 +171,7 @@ class AsyncScan(_ScanProgress, AsyncIterator[Record]):
     async def __anext__(self) -> Record:
         while (record := next(self._records, None)) is None:
             self._records = self._open_batch(await anext(self.batches))
-        return Record.from_proto(record)
+        return self._decode(record)
 
     async def aclose(self) -> None:
         """Stop the scan early.
@@ -190,7 +200,7 @@ class Scan(_ScanProgress, Iterator[Record]):
     def __next__(self) -> Record:
         while (record := next(self._records, None)) is None:
             self._records = self._open_batch(next(self._batches))
-        return Record.from_proto(record)
+        return self._decode(record)
 
     def close(self) -> None:
         """Stop the scan early.

@@ -24,6 +24,7 @@ from quiesce.records.changes import (
     describe_schema_change,
 )
 from quiesce.records.encoding import EPOCH, MILLISECOND
+from quiesce.records.record import copy_restored_dates
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.method import Idempotency
 from quiesce.v1.changes_pb2 import Change, DefinitionChange, LinkChange, WatchRequest, WatchResponse
@@ -99,7 +100,8 @@ class WatchedRecord:
                 detail=f"`previous` does not match record {self.rid} as it was stored before version {self.version}. "
                 "Scan again, watch from the token of that scan, and apply each event exactly once"
             ) from None
-        return Record.from_body(self.rid, self.version, RecordKind.DOCUMENT, bytes(body))
+        vertex = Record.from_body(self.rid, self.version, RecordKind.DOCUMENT, bytes(body))
+        return vertex if previous is None else copy_restored_dates(previous, vertex)
 
 
 @dataclass(frozen=True, slots=True)

@@ -154,6 +154,7 @@ class SessionWriter:
         undoes: Iterable[int] = (),
         undoes_period: StatementPeriod | None = None,
         statement_continues: bool = False,
+        value_rules_digest: bytes = b"",
     ) -> WriteResponse:
         """Apply the operations atomically and exactly once. See AsyncRawClient.write for the arguments.
 
@@ -168,6 +169,7 @@ class SessionWriter:
             undoes=undoes,
             undoes_period=undoes_period,
             statement_continues=statement_continues,
+            value_rules_digest=value_rules_digest,
             database=database,
             operations=operations,
         )

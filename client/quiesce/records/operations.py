@@ -57,7 +57,9 @@ def create(
 ) -> Operation:
     """Return an operation that creates a document.
 
-    A document of an edge class needs the links `out` and `in`, and is added to both vertices: see `create_edge`.
+    As in SQL, an omitted property gets its default value, and a DATE property stores the start of the day in the
+    database's time zone. A document of an edge class needs the links `out` and `in`, and is added to both
+    vertices: see `create_edge`.
 
     Args:
         document: the fields, or an encoded body. An encoded body must contain `@class` if the document has a class.
@@ -70,7 +72,7 @@ def create(
             the batch fails with PositionTaken.
         temporary_id: an id with a position below -1, such as `RID(-1, -2)`. Documents in the same batch can use it to
             link to the new record, and the cluster replaces it with the final id.
-        unsafe: store a vertex or an edge exactly as given, without updating other records. This can break the graph.
+        unsafe: store a vertex or an edge without updating other records. This can break the graph.
 
     Returns:
         The operation. It has no effect until it is passed to `write`.

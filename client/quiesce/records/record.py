@@ -7,9 +7,11 @@ from typing import Any, Self, cast
 
 from quiesce.errors import InvalidRequest, StaleVersion
 from quiesce.records import arguments
+from quiesce.records.dates import find_local_dates
 from quiesce.records.decoding import decode_document
 from quiesce.records.encoding import encode_document
 from quiesce.records.normalization import normalize_value
+from quiesce.records.schema import Schema
 from quiesce.records.types import RID, Document, build_pydantic_hook
 from quiesce.v1 import records_pb2
 
@@ -137,6 +139,8 @@ class Record(Row):
 
     # The body as received from the node. None for a record that was read with SQL.
     _body: bytes | None = None
+    # The fields that `restore_dates` has replaced.
+    _local_dates: dict[str, Any] | None = None
 
     @classmethod
     def from_fields(cls, rid: RID, version: int, kind: RecordKind, fields: Mapping[str, Any]) -> Self:
@@ -197,6 +201,22 @@ class Record(Row):
         """
         _check_has_fields(self)
         return Document(_copy_value(remove_assigned_keys(self)))
+
+
+def restore_dates(record: Record, schema: Schema) -> Record:
+    """Replace each local midnight in a DATE property with its `date`, in place. Return the record."""
+    if local_dates := find_local_dates(record, schema):
+        record.update(local_dates)
+        record._local_dates = _copy_value(local_dates)  # noqa: SLF001  one module
+    return record
+
+
+def copy_restored_dates(source: Record, target: Record) -> Record:
+    """Give `target` the dates that `restore_dates` found in `source`, which differs only in links. Return `target`."""
+    if local_dates := source._local_dates:  # noqa: SLF001  one module
+        target.update(_copy_value(local_dates))
+        target._local_dates = local_dates  # noqa: SLF001
+    return target
 
 
 @dataclass(frozen=True, slots=True)

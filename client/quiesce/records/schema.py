@@ -1,11 +1,14 @@
 """Lookups in a database schema. SQL, the nodes, recoveries, imports and exports all share this model."""
 
 import copy
+import hashlib
 import json
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from datetime import UTC, tzinfo
 from zoneinfo import ZoneInfo
+
+import msgspec
 
 from quiesce.caching import cached_attribute
 from quiesce.errors import InvalidRequest, UnknownClass, UnknownIndex, UnknownRecordCluster
@@ -33,10 +36,15 @@ class Schema:
         self._subclass_cache: dict[str, frozenset[str]] = {}
         self._property_cache: dict[str, dict[str, PropertyDefinition]] = {}
 
-    @property
+    @cached_attribute
     def time_zone_name(self) -> str:
         """The name of the time zone in which SQL parses and displays times."""
-        return str(json.loads(self.definition.preserved.get(TIME_ZONE_SECTION, b'"UTC"')))
+        text = self.definition.preserved.get(TIME_ZONE_SECTION, b'"UTC"')
+        try:
+            return msgspec.json.decode(text, type=str)
+        except ValueError, msgspec.MsgspecError:
+            # Every write needs the name. A damaged one must fail only where the zone is loaded.
+            return text[:100].decode(errors="replace")
 
     @cached_attribute
     def time_zone(self) -> tzinfo:
@@ -78,6 +86,50 @@ class Schema:
     def owners(self) -> dict[int, ClassDefinition]:
         """The class that owns each record cluster, by record cluster id."""
         return {cluster_id: owner for owner in self.definition.classes for cluster_id in owner.cluster_ids}
+
+    @cached_attribute
+    def completed_classes(self) -> frozenset[str]:
+        """The lower-case names of the classes that have a default or a DATE, also by inheritance or by embedding."""
+        frontier: set[str] = set()
+        embedding_classes: dict[str, list[str]] = {}
+        for name, definition in self.classes.items():
+            for declared in definition.properties:
+                if declared.HasField("default_value") or "DATE" in (
+                    declared.type.upper(),
+                    declared.linked_type.upper(),
+                ):
+                    frontier.add(name)
+                elif declared.type.upper().startswith("EMBEDDED"):
+                    embedding_classes.setdefault(to_lower_case(declared.linked_class), []).append(name)
+        names: set[str] = set()
+        while frontier:
+            names |= frontier
+            dependents = ((*self.subclasses.get(name, ()), *embedding_classes.get(name, ())) for name in frontier)
+            frontier = set().union(*dependents) - names
+        return frozenset(names)
+
+    def is_completed(self, class_name: str) -> bool:
+        """Return whether the client must complete the documents of a class. See `sql.writes.completion`."""
+        return to_lower_case(class_name) in self.completed_classes
+
+    @cached_attribute
+    def value_rules_digest(self) -> bytes:
+        """A hash of all that completing a record depends on. It is the same for all schemas that complete nothing."""
+        if not self.completed_classes:
+            return b"\0"
+        classes = [
+            [definition.name, list(definition.super_classes), list(definition.cluster_ids)]
+            + [
+                [declared.name, declared.type, declared.linked_class, declared.linked_type, _get_default(declared)]
+                for declared in definition.properties
+            ]
+            for definition in self.definition.classes
+        ]
+        indexes = [
+            [index.name, index.class_name, [[field.name, field.key_type] for field in index.fields]]
+            for index in self.definition.indexes
+        ]
+        return hashlib.sha256(json.dumps([self.time_zone_name, classes, indexes]).encode()).digest()[:16]
 
     def find_class(self, name: str) -> ClassDefinition | None:
         """Look up a class by name. Return None if it does not exist."""
@@ -201,6 +253,10 @@ class Schema:
         adjusted._count_changes = self._count_changes.copy()  # noqa: SLF001  the same class
         adjusted._count_changes.update(count_changes)  # noqa: SLF001
         return adjusted
+
+
+def _get_default(declared: PropertyDefinition) -> str | None:
+    return declared.default_value if declared.HasField("default_value") else None
 
 
 def load_time_zone(name: str) -> tzinfo:

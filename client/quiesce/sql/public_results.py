@@ -8,13 +8,15 @@ from collections.abc import Generator
 from typing import Any
 
 from quiesce.records import CommandResult, Document, Record, Row
+from quiesce.records.record import restore_dates
 from quiesce.sql.execution import StatementResult
 from quiesce.sql.rows import RecordRow, SqlRow
 
 
 def convert_record(row: RecordRow) -> Record:
     """Convert a row to a `Record`, as the client's `get` would return it."""
-    return Record.from_fields(row.rid, row.version, row.kind, row.document)
+    record = Record.from_fields(row.rid, row.version, row.kind, row.document)
+    return record if row.schema is None else restore_dates(record, row.schema)
 
 
 def convert_row(row: SqlRow) -> Row:

@@ -7,6 +7,7 @@ from typing import Any
 
 from quiesce.errors import StatementTooLarge
 from quiesce.records import RID, Document, RawRecord, RecordKind
+from quiesce.records.schema import Schema
 from quiesce.records.types import is_string
 from quiesce.sql.times import localize_times
 
@@ -89,9 +90,11 @@ class RecordRow(SqlRow):
     # Size of the record's body in bytes. It serves as an estimate of the memory use.
     size: int = 0
     variables: Mapping[str, Any] | None = None
+    # If set, the application receives the values of DATE properties as dates. The engine keeps them as times.
+    schema: Schema | None = None
 
     @classmethod
-    def from_record(cls, record: RawRecord, zone: tzinfo) -> RecordRow:
+    def from_record(cls, record: RawRecord, zone: tzinfo, schema: Schema | None = None) -> RecordRow:
         """Decode a record. `zone` is the time zone of its database.
 
         Raises:
@@ -100,7 +103,7 @@ class RecordRow(SqlRow):
         document = Document(value=record.body) if record.kind is RecordKind.BLOB else record.document()
         if zone is not UTC:
             document = localize_times(document, zone)
-        return cls(record.rid, record.version, document, record.kind, len(record.body))
+        return cls(record.rid, record.version, document, record.kind, len(record.body), None, schema)
 
     def get(self, name: str, default: Any = None) -> Any:
         """Return a field or an attribute."""

@@ -20,8 +20,9 @@ from quiesce.errors import (
     note_interrupt,
     wrap_errors_after_change,
 )
-from quiesce.records import RID, Document, RawRecord
+from quiesce.records import RID, Document, Record
 from quiesce.records.changes import generate_statement_id
+from quiesce.records.record import restore_dates
 from quiesce.records.schema import Schema
 from quiesce.records.temporary_ids import is_generated_temporary_id
 from quiesce.sql.database_access import DatabaseAccess
@@ -77,6 +78,7 @@ from quiesce.sql.syntax import (
 from quiesce.sql.transactions import StagedTransaction, build_schema_statement_error
 from quiesce.sql.variables import Variable, bind_variables, find_variable_names, walk_syntax_tree
 from quiesce.sql.writes.changes import StatementProgress
+from quiesce.sql.writes.completion import complete_operations
 from quiesce.sql.writes.operations import OperationPlan
 from quiesce.sql.writes.upserts import KeyConflicts
 from quiesce.unicode import to_lower_case
@@ -309,12 +311,12 @@ class ScriptSession:
             operation.expect.HasField("free_key") for operation in transaction.staged.expectations
         )
 
-    def read_records(self, rids: Sequence[RID]) -> list[RawRecord]:
+    def read_records(self, rids: Sequence[RID]) -> list[Record]:
         """Read records as the open transaction sees them, skipping missing ones."""
 
-        def read(transaction: _OpenTransaction) -> list[RawRecord]:
+        def read(transaction: _OpenTransaction) -> list[Record]:
             with transaction.staged.open_view() as view:
-                return list(view.get(rids))
+                return [restore_dates(record.decode(), view.schema) for record in view.get(rids)]
 
         return self._run_in_transaction(read)
 
@@ -325,7 +327,7 @@ class ScriptSession:
             staged = transaction.staged
             with staged.savepoint():
                 with staged.open_view() as view:
-                    plan = OperationPlan(view, operations)
+                    plan = OperationPlan(view, complete_operations(operations, view.schema))
                 staged.write_records(plan.writes, statement_id=0)
                 # Resolve edge endpoints afterwards, because a key may refer to a vertex that was just created.
                 with staged.open_view() as view:

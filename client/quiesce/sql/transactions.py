@@ -274,7 +274,8 @@ class StagedTransaction:
             staged = self._changes.records.get(value.rid)
             if staged is None or staged.deleted:
                 return value
-            return RecordRow.from_record(self._build_current_record(staged), self._changes.schema.time_zone)
+            schema = self._changes.schema
+            return RecordRow.from_record(self._build_current_record(staged), schema.time_zone, schema)
         if isinstance(value, ComputedRow):
             return replace(value, columns=self.refresh_value(value.columns))
         if isinstance(value, RID):

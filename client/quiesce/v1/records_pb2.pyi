@@ -345,6 +345,7 @@ class GetResponse(_message.Message):
     RECORDS_FIELD_NUMBER: _builtins.int
     MISSING_FIELD_NUMBER: _builtins.int
     HAS_SAME_DEFINITION_FIELD_NUMBER: _builtins.int
+    VALUE_RULES_DIGEST_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log index at which the records were read. The response reflects no later entries. Writes in this entry itself
     may be missing, unless they were acknowledged before a linearizable read started, or `min_index` specifies the
@@ -352,6 +353,8 @@ class GetResponse(_message.Message):
     """
     has_same_definition: _builtins.bool
     """True if the request specified a `definition_digest`, and it still matches."""
+    value_rules_digest: _builtins.bytes
+    """Set if the database's time zone is not UTC. See `WriteRequest.value_rules_digest`."""
     @_builtins.property
     def records(self) -> _containers.RepeatedCompositeFieldContainer[Global___Record]: ...
     @_builtins.property
@@ -363,10 +366,11 @@ class GetResponse(_message.Message):
         records: _abc.Iterable[Global___Record] | None = ...,
         missing: _abc.Iterable[Global___RecordId] | None = ...,
         has_same_definition: _builtins.bool = ...,
+        value_rules_digest: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_same_definition", b"has_same_definition", "index", b"index", "missing", b"missing", "records", b"records"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_same_definition", b"has_same_definition", "index", b"index", "missing", b"missing", "records", b"records", "value_rules_digest", b"value_rules_digest"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -987,6 +991,7 @@ class WriteRequest(_message.Message):
     UNDOES_PERIOD_FIELD_NUMBER: _builtins.int
     STATEMENT_ID_FIELD_NUMBER: _builtins.int
     STATEMENT_CONTINUES_FIELD_NUMBER: _builtins.int
+    VALUE_RULES_DIGEST_FIELD_NUMBER: _builtins.int
     database: _builtins.str
     session_id: _builtins.int
     """The session, or 0 for none. Without a session, a write whose response is lost cannot be safely retried or
@@ -1008,6 +1013,10 @@ class WriteRequest(_message.Message):
     statement_continues: _builtins.bool
     """More writes of this statement will follow. If a standby is promoted before they arrive, the promotion reports the
     statement as partially applied.
+    """
+    value_rules_digest: _builtins.bytes
+    """Set by the Python client, which fills in defaults and converts DATEs before it writes: a digest of the parts of the
+    schema that it used. If they have changed, the write fails with INVALID_REQUEST. Other clients leave it empty.
     """
     @_builtins.property
     def operations(self) -> _containers.RepeatedCompositeFieldContainer[Global___Operation]:
@@ -1034,10 +1043,11 @@ class WriteRequest(_message.Message):
         undoes_period: _changes_pb2.StatementPeriod | None = ...,
         statement_id: _builtins.int = ...,
         statement_continues: _builtins.bool = ...,
+        value_rules_digest: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["undoes_period", b"undoes_period"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged_through", b"acknowledged_through", "database", b"database", "database_id", b"database_id", "operations", b"operations", "sequence", b"sequence", "session_id", b"session_id", "statement_continues", b"statement_continues", "statement_id", b"statement_id", "undoes", b"undoes", "undoes_period", b"undoes_period"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged_through", b"acknowledged_through", "database", b"database", "database_id", b"database_id", "operations", b"operations", "sequence", b"sequence", "session_id", b"session_id", "statement_continues", b"statement_continues", "statement_id", b"statement_id", "undoes", b"undoes", "undoes_period", b"undoes_period", "value_rules_digest", b"value_rules_digest"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1228,9 +1238,12 @@ class LookupResponse(_message.Message):
     INDEX_FIELD_NUMBER: _builtins.int
     MATCHES_FIELD_NUMBER: _builtins.int
     HAS_SAME_DEFINITION_FIELD_NUMBER: _builtins.int
+    VALUE_RULES_DIGEST_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     has_same_definition: _builtins.bool
     """True if the request specified a `definition_digest`, and it still matches."""
+    value_rules_digest: _builtins.bytes
+    """Set if the database's time zone is not UTC. See `WriteRequest.value_rules_digest`."""
     @_builtins.property
     def matches(self) -> _containers.RepeatedCompositeFieldContainer[Global___LookupMatch]:
         """One match for each key, in order."""
@@ -1241,10 +1254,11 @@ class LookupResponse(_message.Message):
         index: _builtins.int = ...,
         matches: _abc.Iterable[Global___LookupMatch] | None = ...,
         has_same_definition: _builtins.bool = ...,
+        value_rules_digest: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_same_definition", b"has_same_definition", "index", b"index", "matches", b"matches"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_same_definition", b"has_same_definition", "index", b"index", "matches", b"matches", "value_rules_digest", b"value_rules_digest"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -119,7 +119,7 @@ async def _write_batch(client: AsyncClient, database: str, records: Sequence[Rec
     count = len(records)
     while part := records[done : done + count]:
         try:
-            await client.database(database).write(list(_build_operations(part)))
+            await client.raw.write(database, list(_build_operations(part)))
         except BatchTooLarge:
             if len(part) == 1:
                 raise

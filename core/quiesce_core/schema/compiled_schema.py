@@ -17,7 +17,12 @@ from quiesce.unicode import to_lower_case
 from quiesce.v1.databases_pb2 import ClassDefinition, Database, DatabaseState, IndexDefinition, VersionFloor
 from quiesce_core.schema.bodies import FieldReader, make_field_reader
 from quiesce_core.schema.changes import collect_ancestors, measure_definition_bytes
-from quiesce_core.schema.constraints import Constraint, compile_constraints
+from quiesce_core.schema.constraints import (
+    Constraint,
+    UnsupportedPattern,
+    compile_constraints,
+    list_unsupported_patterns,
+)
 from quiesce_core.schema.write_budget import ClassPrices
 
 IMPORTING = DatabaseState.DATABASE_STATE_IMPORTING
@@ -38,6 +43,10 @@ class ClassPlan:
     # Reads the fields that indexes and constraints use, or None if they use none. Collections that are not indexed
     # may be left undecoded.
     read_fields: FieldReader | None
+    # These are separate from `constraints`, because below level 6 they must not change the path or price of a write.
+    unsupported_patterns: tuple[UnsupportedPattern, ...]
+    # Reads the field of each unsupported pattern, or None if there are none.
+    read_unchecked_fields: FieldReader | None
     prices: ClassPrices
     is_vertex: bool
     # For an edge class: the fields that list its edges in the source and target vertex, such as
@@ -201,6 +210,8 @@ class CompiledSchema(Schema):
         indexes = tuple(plan_index(self.id, index) for index in sorted(index_definitions, key=lambda index: index.id))
         definition_bytes = sum(part.ByteSize() for part in (*lineage, *index_definitions))
         constraints = () if self.importing else compile_constraints(lineage)
+        unsupported_patterns = () if self.importing else list_unsupported_patterns(lineage)
+        unchecked_names = [pattern.name for pattern in unsupported_patterns]
 
         # Indexes and constraints share one field reader. Only indexed fields need their collection items decoded.
         indexed_names = [name for index in indexes for name in index.names]
@@ -228,6 +239,8 @@ class CompiledSchema(Schema):
             indexes=indexes,
             constraints=constraints,
             read_fields=make_field_reader(list(field_positions), opaque_names) if field_positions else None,
+            unsupported_patterns=unsupported_patterns,
+            read_unchecked_fields=make_field_reader(unchecked_names, set(unchecked_names)) if unchecked_names else None,
             prices=ClassPrices(definition_bytes, indexes, constraints, field_positions),
             is_vertex=is_vertex,
             vertex_fields=(f"out_{edge_label}", f"in_{edge_label}") if is_edge else (),

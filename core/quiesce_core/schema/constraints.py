@@ -67,6 +67,38 @@ class Constraint:
         return ConstraintViolated(property=self.name, class_name=self.class_name, detail=detail)
 
 
+@dataclass(frozen=True, slots=True)
+class UnsupportedPattern:
+    """A property whose regexp cannot be evaluated. Only an import can store such a regexp."""
+
+    name: str
+    class_name: str
+    problem: str
+
+    def build_refusal(self) -> ConstraintViolated:
+        """Return the error for a value that would have to be checked."""
+        detail = (
+            f"the value cannot be checked against the regexp, because {self.problem}. "
+            f"Replace the regexp with ALTER PROPERTY {self.class_name}.{self.name} REGEXP, or set it to null"
+        )
+        return ConstraintViolated(property=self.name, class_name=self.class_name, detail=detail)
+
+
+def list_unsupported_patterns(lineage: Sequence[ClassDefinition]) -> tuple[UnsupportedPattern, ...]:
+    """Return a class's own and inherited properties whose regexp cannot be evaluated."""
+    patterns = []
+    seen_names: set[str] = set()
+    for definition in lineage:
+        for declared in definition.properties:
+            if declared.name not in seen_names and declared.HasField("regexp"):
+                try:
+                    compile_pattern(declared.regexp)
+                except ValueError as error:
+                    patterns.append(UnsupportedPattern(declared.name, definition.name, str(error)))
+            seen_names.add(declared.name)
+    return tuple(patterns)
+
+
 def compile_constraints(lineage: Sequence[ClassDefinition]) -> tuple[Constraint, ...]:
     """Return a class's own and inherited constraints. `lineage` is the class followed by its superclasses."""
     constraints: dict[str, Constraint] = {}
@@ -274,14 +306,14 @@ def _parse_date_ms(text: str) -> int | None:
 
 
 def _compile_constraint(class_name: str, property_definition: PropertyDefinition) -> Constraint:
-    """Parse a property's bounds and pattern into a `Constraint`. An unsupported bound or pattern is not enforced."""
+    """Parse a property's bounds and pattern into a `Constraint`. An unsupported bound or pattern is left out."""
     type_name = to_upper_case(property_definition.type)
     pattern = None
     if property_definition.HasField("regexp"):
         try:
             pattern = compile_pattern(property_definition.regexp)
         except ValueError:
-            # Only an import can store an unsupported pattern, and its report warns about it.
+            # See `list_unsupported_patterns`.
             pattern = None
     return Constraint(
         name=property_definition.name,

@@ -21,6 +21,7 @@ from quiesce.errors import (
     ClusterReplaced,
     DatabaseImporting,
     DeadlineExceeded,
+    InvalidRequest,
     MaxResponseBytesExceeded,
     QuiesceError,
     ReadTooLarge,
@@ -133,6 +134,14 @@ class ViewProvider:
         # The order matters, because the applier thread may open the session between the two checks.
         if state.is_future_session(session_id) or state.get_session_owner(session_id) not in ("", caller.name):
             raise SessionExpired(session_id=session_id)
+
+    def check_value_rules(self, request: records_pb2.WriteRequest) -> None:
+        """Check that a client has completed a write with the current schema. Raises InvalidRequest otherwise."""
+        schema = self._state.store.state.databases.get(request.database)
+        if schema is not None and not schema.importing and schema.value_rules_digest != request.value_rules_digest:
+            raise InvalidRequest(
+                detail=f"`value_rules_digest` does not match database `{schema.name}`. Read its schema again"
+            )
 
     def find_stored_outcome(self, request: records_pb2.WriteRequest) -> Outcome | None:
         """Return the stored outcome of an already applied write, or None if the write must go through the log.
@@ -444,7 +453,15 @@ def get_records(view: StoreView, request: records_pb2.GetRequest, max_bytes: int
     response = view.get(request.database, request.ids, max_bytes)
     if request.definition_digest:
         response.has_same_definition = True
+    if digest := _find_local_rules_digest(view, request.database):
+        response.value_rules_digest = digest
     return response
+
+
+def _find_local_rules_digest(view: StoreView, database: str) -> bytes:
+    """Return the digest that tells a client to convert DATEs, or nothing if the database's time zone is UTC."""
+    schema = view.get_schema(database)
+    return b"" if schema.time_zone_name == "UTC" else schema.value_rules_digest
 
 
 def get_response_limit(request: ReadRequest) -> int:
@@ -464,7 +481,10 @@ def look_up_keys(view: StoreView, request: records_pb2.LookupRequest, max_bytes:
     if max_bytes < get_response_limit(request) and is_truncated_by_size(request, matches):
         raise ReadTooLarge(records=len(matches), limit=max_bytes)
     return records_pb2.LookupResponse(
-        index=view.index, matches=matches, has_same_definition=bool(request.definition_digest)
+        index=view.index,
+        matches=matches,
+        has_same_definition=bool(request.definition_digest),
+        value_rules_digest=_find_local_rules_digest(view, request.database),
     )
 
 

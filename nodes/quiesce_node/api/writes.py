@@ -71,6 +71,10 @@ class WriteHandler:
     def validate_and_encode(self, request: WriteRequest) -> bytes:
         """Validate the session and the operations of a write, and return it encoded for the Raft log."""
         self._reads.check_session_owner(request)
+        if request.value_rules_digest:
+            self._reads.check_value_rules(request)
+            # The field stays out of the log, so it needs no cluster level.
+            request.ClearField("value_rules_digest")
         return validate_and_encode_write(request)
 
     async def execute(self, request: WriteRequest, context: Context) -> WriteResponse:

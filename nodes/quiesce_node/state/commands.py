@@ -214,7 +214,17 @@ def _apply_write_command(working: WorkingState, command: Command, position: Comm
         roles.check_role_allows(working.state.replication, command)
         schema = working.get_schema(request.database)
         write_set = WriteSet(working.pending)
-        apply_write_request(write_set, schema, request, encoded, position.index, outcome.write, budget=budget)
+        strict_values = levels.has_strict_values(working.state.level)
+        apply_write_request(
+            write_set,
+            schema,
+            request,
+            encoded,
+            position.index,
+            outcome.write,
+            budget=budget,
+            strict_values=strict_values,
+        )
         if working.state.change_log is not None:
             change_log.record_write(working, command, position.to_change_position(), schema, write_set, budget)
         write_set.commit()

@@ -25,6 +25,7 @@ from quiesce.errors import (
 from quiesce.indexing import IndexPlan, plan_index
 from quiesce.limits import INDEX_PAGE_ENTRIES, READ_CPU_S, READ_RESPONSE_BYTES
 from quiesce.records.changes import ChangePosition
+from quiesce.records.dates import has_twin_keys, list_all_twins
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.v1.audit_pb2 import AuditChainState, AuditEntry
 from quiesce.v1.databases_pb2 import Database
@@ -303,7 +304,16 @@ class StoreView:
 
         # Scanning past deleted entries is slow, so scan for each key at most once. Absent keys are found in one pass,
         # and a repeated key reuses its record ids. A truncated list suffices, as a repeat never returns more records.
-        rids_by_key: dict[bytes, list[tuple[int, int]]] = {key: [] for key in self._find_absent_keys(plan, index_keys)}
+        has_twins = has_twin_keys(plan, schema)
+        absent_keys = () if has_twins else self._find_absent_keys(plan, index_keys)
+        rids_by_key: dict[bytes, list[tuple[int, int]]] = {key: [] for key in absent_keys}
+
+        def read_rids(key: bytes) -> Iterator[tuple[int, int]]:
+            if not has_twins:
+                return self._read_stored_rids(plan.unique, key)
+            twins = (key, *list_all_twins(plan, key, schema))
+            return (rid for twin in twins for rid in self._read_stored_rids(plan.unique, twin))
+
         matches: list[LookupMatch] = []
         has_any_record = False
         for key in index_keys:
@@ -312,9 +322,7 @@ class StoreView:
             cached_rids = rids_by_key.get(key)
             rids_by_key[key] = []
             # Do not assign the generator to a variable: `break` must close it, so that the next key can scan the index.
-            for count, rid in enumerate(
-                self._read_stored_rids(plan.unique, key) if cached_rids is None else cached_rids
-            ):
+            for count, rid in enumerate(read_rids(key) if cached_rids is None else cached_rids):
                 rids_by_key[key].append(rid)
                 if count == limit or (has_any_record and (remaining_bytes <= 0 or self.is_out_of_time())):
                     match.truncated = True

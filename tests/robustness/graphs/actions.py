@@ -120,7 +120,7 @@ class ActionGenerator:
         number = self._random.choice(self._contended_edges)
         edge = self._draw_edge()._replace(class_name=self._edges[number].class_name, value=next(self._numbers))
         fields = {"value": edge.value, "out": self._get_rid(edge.source), "in": self._get_rid(edge.target)}
-        run = partial(self._write, update(self._get_rid(number), {**self._records[number], **fields}))
+        run = partial(self._write, update(self._get_rid(number), self._records[number].document() | fields))
         return Action(f"move {number}: {edge}", run, lambda _: {number: edge}, [number])
 
     def replace_vertex(self) -> Action:

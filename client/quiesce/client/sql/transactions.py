@@ -155,7 +155,7 @@ class Transaction:
         """
         rids = [RID(rid) for rid in arguments.check_id_list(ids)]
         with self._lock:
-            return {record.rid: record.decode() for record in self._get_open_session().read_records(rids)}
+            return {record.rid: record for record in self._get_open_session().read_records(rids)}
 
     def get_one(self, rid: RID | str) -> Record | None:
         """Read one record, including this transaction's uncommitted changes.

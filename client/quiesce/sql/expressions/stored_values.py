@@ -79,7 +79,7 @@ class RowDecoder:
             InvalidDocument: the record body is damaged.
         """
         record = record if type(record) is RawRecord else RawRecord.from_proto(record)
-        row = RecordRow.from_record(record, self._schema.time_zone)
+        row = RecordRow.from_record(record, self._schema.time_zone, self._schema)
         if row.kind is not _DOCUMENT:
             return row
         document = row.document
@@ -168,6 +168,7 @@ class _LazyRow(RecordRow):
         self.kind = _KINDS[record.kind]
         self.size = len(self._body)
         self.variables = None
+        self.schema = None
         self._decoder = decoder
         self._decoded: RecordRow | None = None
         self._field_types = b""

@@ -241,7 +241,7 @@ class WriteExecutor:
                 ]
             )
         unsafe = _sets_edge_field(class_name, map(SetFields, statement.rows), documents, schema)
-        return self._create_records(documents, cluster, by_class=statement.cluster is None, unsafe=unsafe)
+        return self._create_records(documents, schema, cluster, by_class=statement.cluster is None, unsafe=unsafe)
 
     def create_vertex(self, statement: CreateVertex) -> list[RecordRow]:
         """Create a vertex."""
@@ -254,10 +254,10 @@ class WriteExecutor:
                 lambda: build_new_document(class_name, statement.assignments, statement.content, context)
             )
         unsafe = _sets_edge_field(class_name, [SetFields(statement.assignments)], [document], schema)
-        return self._create_records([document], cluster, by_class=statement.cluster is None, unsafe=unsafe)
+        return self._create_records([document], schema, cluster, by_class=statement.cluster is None, unsafe=unsafe)
 
     def _create_records(
-        self, documents: Sequence[Document], cluster: int, *, by_class: bool, unsafe: bool = False
+        self, documents: Sequence[Document], schema: Schema, cluster: int, *, by_class: bool, unsafe: bool = False
     ) -> list[RecordRow]:
         """Create the documents in one write, and return them with their ids and versions.
 
@@ -276,7 +276,7 @@ class WriteExecutor:
         self._progress.applied = len(records)
         self._progress.batches = 1
         return [
-            RecordRow(rid, version, record.document, size=len(write.body or b""))
+            RecordRow(rid, version, record.document, size=len(write.body or b""), schema=schema)
             for record, write, (rid, version) in zip(records, writes, written, strict=True)
         ]
 
@@ -286,7 +286,7 @@ class WriteExecutor:
             class_name = _resolve_graph_class(statement.class_name, "E", "edge", view.schema)
             _, cluster = _resolve_class_and_cluster(class_name, None, view.schema)
             edges = _build_edges(statement, class_name, QueryExecutor(view, now_ms=self._now_ms))
-        return self._create_records(edges, cluster, by_class=True)
+        return self._create_records(edges, view.schema, cluster, by_class=True)
 
     # --- changes
 
@@ -316,7 +316,7 @@ class WriteExecutor:
             context = reader.context
             document = context.links.compute_with_links(lambda: plan.build_document(context))
         unsafe = _sets_edge_field(plan.class_name, statement.changes, [document], view.schema)
-        return 1, self._create_records([document], cluster, by_class=True, unsafe=unsafe)
+        return 1, self._create_records([document], view.schema, cluster, by_class=True, unsafe=unsafe)
 
     def delete(self, statement: Delete, is_selected: Callable[[RecordRow], bool] = lambda _: True) -> int:
         """Delete the matching records for which `is_selected` is true, and return how many were deleted.

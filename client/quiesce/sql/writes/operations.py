@@ -17,6 +17,7 @@ from quiesce.errors import (
     UnknownVertexKey,
 )
 from quiesce.records import RID, Document, RecordKind, decode_document, encode_document
+from quiesce.records.dates import list_utc_twins
 from quiesce.records.temporary_ids import allocate_temporary_id, replace_temporary_ids
 from quiesce.sql.database_access import DatabaseView
 from quiesce.sql.record_writes import RecordWrite
@@ -192,9 +193,10 @@ def _find_vertices(view: DatabaseView, index_name: str, keys: Sequence[bytes]) -
 
     vertices = {}
     for key, entry in zip(keys, entries, strict=True):
-        if entry not in rids_by_entry:
+        stored_entries = [twin for twin in (entry, *list_utc_twins(index, entry, view.schema)) if twin in rids_by_entry]
+        if not stored_entries:
             raise UnknownVertexKey(key=key.decode()[:100], index=index_name)
-        vertices[key] = rids_by_entry[entry]
+        vertices[key] = rids_by_entry[stored_entries[0]]
     return vertices
 
 

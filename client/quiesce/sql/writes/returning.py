@@ -29,7 +29,7 @@ class ReturnedRows:
         if find_subqueries(returning) or any(has_aggregate(column.expression) for column in returning.projections):
             raise StatementNotSupported(what="A subquery or an aggregate in RETURN", instead=": use LET in a script")
         self._before = returning.before
-        self._zone = schema.time_zone
+        self._schema = schema
         self._records: list[SqlRow] = []
         self._size_bytes = 0
         self._cleanup = contextlib.ExitStack()
@@ -63,7 +63,8 @@ class ReturnedRows:
                 attributes = {"@rid": rid, "@version": record.version, "@class": record.class_name}
                 row = ComputedRow(attributes | dict(fields), record.size)
             else:
-                row = RecordRow.from_record(RawRecord(rid, version, RecordKind.DOCUMENT, body), self._zone)
+                stored = RawRecord(rid, version, RecordKind.DOCUMENT, body)
+                row = RecordRow.from_record(stored, self._schema.time_zone, self._schema)
             self._records.append(self._drop_unused_fields(row))
             self._size_bytes += row.size
 

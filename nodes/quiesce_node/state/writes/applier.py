@@ -67,11 +67,13 @@ def apply_write_request(
     response: WriteResponse,
     *,
     budget: WriteBudget,
+    strict_values: bool,
 ) -> None:
     """Execute the operations of a write request, collect their effects in `write_set`, and fill in `response`.
 
     On success, the caller commits the write set. On error, it must discard both the write set and the response.
     `encoded` is the serialized request, which the native fast path reads. All work is charged to `budget`.
+    `strict_values` enables the rules of `levels.has_strict_values`.
 
     Raises:
         QuiesceError: one of UnknownClass, UnknownRecordCluster, UnknownRecord, UnknownIndex, IndexNotMaintained,
@@ -86,7 +88,7 @@ def apply_write_request(
     budget.pay_for_request(len(operations), len(encoded))
     response.index = log_index
 
-    draft = WriteDraft(write_set, schema, log_index, budget)
+    draft = WriteDraft(write_set, schema, log_index, budget, strict_values=strict_values)
     try:
         if not _try_native_creates(draft, operations, encoded, response):
             _WriteApplier(draft, response).apply_operations(operations)
@@ -116,6 +118,8 @@ def _try_native_creates(
     plan = schema.get_class_plan(class_name)
     # Leave to the general path: indexes or constraints (`read_fields`), abstract classes, and unfinished imports.
     if plan.read_fields is not None or plan.default_cluster is None or schema.importing:
+        return False
+    if draft.strict_values and plan.unsupported_patterns:
         return False
     cluster = plan.default_cluster
     first_position, record_count = write_set.get_counter(database_id, cluster)
@@ -316,6 +320,8 @@ class _WriteApplier:
         The caller must update the record cluster's counters.
         """
         self.response.written.add(cluster=cluster, position=position, version=version, kind=kind)
+        if plan is not None and plan.unsupported_patterns and kind == _DOCUMENT and not stored_before:
+            self.draft.check_unsupported_patterns(plan, body, None)
         # `plan` is the compiled class, if any. It has `read_fields` only if indexes or constraints need field values.
         if plan is not None and plan.read_fields is not None and kind == _DOCUMENT:
             location = f"a new record in class `{plan.name}`"
@@ -447,6 +453,8 @@ class _WriteApplier:
                     raise self._build_class_mismatch_error(class_name, plan, cluster, location)
             if plan is not None and plan.is_in_graph and not update.unsafe:
                 body = self.graph.prepare_update(plan, ENTRY_RID.pack(cluster, position), body, old_body)
+            if plan is not None and plan.unsupported_patterns and not stored_before:
+                self.draft.check_unsupported_patterns(plan, body, old_body)
             if plan is not None and plan.read_fields is not None:
                 values = self.budget.read_values(plan.read_fields, body)
                 old_values = self.budget.read_values(plan.read_fields, old_body)
@@ -518,7 +526,8 @@ class _WriteApplier:
             raise InvalidRequest(detail=f"`free_key` requires a unique index, and index `{plan.name}` is not unique")
         self.budget.pay_for_free_key(plan, expect.free_key.key)
         key = parse_lookup_key(plan, expect.free_key.key)
-        holder = pending.get(INDEXES, key)
+        holders = (pending.get(INDEXES, twin) for twin in (key, *self.draft.list_twin_keys(plan, key)))
+        holder = next(filter(None, holders), None)
         if holder is not None:
             rid = format_rid(*ENTRY_RID.unpack(holder))
             raise DuplicateKey(key=plan.format_entry_key(key), index=plan.name, rid=rid, other="another record")

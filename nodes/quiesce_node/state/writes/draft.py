@@ -4,23 +4,32 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from quiesce.errors import DatabaseImporting, InvalidRequest, StaleVersion, UnknownRecord, UnknownRecordCluster
-from quiesce.indexing import build_index_entries
+from quiesce.indexing import IndexPlan, build_index_entries
+from quiesce.records.dates import find_utc_midnight, list_utc_twins
 from quiesce_core.schema.compiled_schema import ClassPlan, CompiledSchema
 from quiesce_core.schema.constraints import Constraint, check_constraints, check_read_only_unchanged
 from quiesce_core.schema.write_budget import WriteBudget
 from quiesce_node.state.index_changes import IndexChanges
 from quiesce_node.state.working import WriteSet
 from quiesce_node.store import keys
+from quiesce_node.store.index_entries import build_duplicate_key_error
 from quiesce_node.store.keys import ENTRY_RID, PAGE_SHIFT, RECORD, format_rid, split_record
 
 
 class WriteDraft:
     """One write request in progress. Its effects are collected in `write_set`."""
 
-    def __init__(self, write_set: WriteSet, schema: CompiledSchema, log_index: int, budget: WriteBudget) -> None:
+    def __init__(
+        self, write_set: WriteSet, schema: CompiledSchema, log_index: int, budget: WriteBudget, *, strict_values: bool
+    ) -> None:
         self.write_set = write_set
         self.schema = schema
         self.budget = budget
+        self.strict_values = strict_values
+        # Whether a DATE may be stored in two forms, which count as one value. See `quiesce.records.dates`.
+        self.has_twin_dates = strict_values and schema.time_zone_name != "UTC"
+        # The unique keys whose twins `finish` must check.
+        self._new_unique_keys: list[tuple[IndexPlan, bytes]] = []
         self._indexes: IndexChanges | None = None
         self.stamp = keys.STAMP.pack(log_index)
         self.version_floors = schema.version_floors
@@ -92,9 +101,34 @@ class WriteDraft:
         self.budget.pay_for_constraints(plan.prices, values)
         check_constraints(constraints, values, plan.field_positions)
         if old_values is not None:
+            if self.has_twin_dates:
+                constraints = [rule for rule in constraints if not self._keeps_day(plan, rule, old_values, values)]
             check_read_only_unchanged(
                 constraints, old_values, values, plan.field_positions, self.budget.pay_for_respelling
             )
+
+    def _keeps_day(
+        self, plan: ClassPlan, constraint: Constraint, old_values: tuple[Any, ...], values: tuple[Any, ...]
+    ) -> bool:
+        """Return whether an update only moves a DATE from midnight in UTC to midnight in the database's zone."""
+        position = plan.field_positions[constraint.name]
+        if constraint.type != "DATE" or type(values[position]) is not int:
+            return False
+        return bool(old_values[position] == find_utc_midnight(values[position], self.schema.time_zone_name))
+
+    def check_unsupported_patterns(self, plan: ClassPlan, body: bytes, old_body: bytes | None) -> None:
+        """Refuse a new or changed string in a property whose regexp cannot be evaluated. Raises ConstraintViolated."""
+        if not self.strict_values or plan.read_unchecked_fields is None:
+            return
+        values = self.budget.read_values(plan.read_unchecked_fields, body)
+        old_values = None if old_body is None else self.budget.read_values(plan.read_unchecked_fields, old_body)
+        for position, pattern in enumerate(plan.unsupported_patterns):
+            if isinstance(values[position], str) and (old_values is None or old_values[position] != values[position]):
+                raise pattern.build_refusal()
+
+    def list_twin_keys(self, index: IndexPlan, key: bytes) -> Sequence[bytes]:
+        """Return the other keys of a unique index that count as the same key."""
+        return list_utc_twins(index, key, self.schema) if self.has_twin_dates else ()
 
     def update_index_entries(
         self,
@@ -127,6 +161,18 @@ class WriteDraft:
                 [] if new_values is None else build_index_entries(index, new_values, field_positions, rid, location)
             )
             self.indexes.replace_entries(index, rid, old_keys, new_keys)
+            # An undo or a recovery must be able to bring back twins that existed together.
+            if self.has_twin_dates and index.unique and not index.replaces_duplicates and not stored_before:
+                kept_keys = set(old_keys)
+                self._new_unique_keys += [(index, key) for key in new_keys if key not in kept_keys]
+
+    def _check_twin_keys(self) -> None:
+        """Raise DuplicateKey if a unique key that this write has added has a twin that belongs to another record."""
+        for index, key in self._new_unique_keys:
+            for twin in self.list_twin_keys(index, key):
+                holder = self.write_set.get_index_entry(twin)
+                if holder is not None and (claimant := self.write_set.get_index_entry(key)) and claimant != holder:
+                    raise build_duplicate_key_error(index, key, holder, claimant)
 
     def _get_version_floor(self, cluster: int, position: int) -> int:
         """Return the minimum version for a write to this record. See `used_ids.skip_lost_versions`."""
@@ -162,4 +208,5 @@ class WriteDraft:
             self.write_set.raise_highest_version(self.schema.id, cluster, version)
         if self._indexes is not None:
             self._indexes.apply_to(self.write_set)
+            self._check_twin_keys()
         self.write_set.finish()

@@ -245,9 +245,15 @@ class GraphWriter:
             self._looked_up_keys[unique_key] = (entry_key, self._draft.write_set.get_index_entry(entry_key))
         entry_key, stored_holder = self._looked_up_keys[unique_key]
         holder = self._draft.indexes.find_holder(entry_key, stored_holder)
-        if holder is None:
-            raise self._build_unknown_key_error(vertex_key.index_name, entry_key)
-        return holder
+        return holder or self._find_twin_holder(vertex_key.index_name, entry_key)
+
+    def _find_twin_holder(self, index_name: str, entry_key: bytes) -> bytes:
+        """Return the record that stores the DATEs of an unused key in their other form. Raises UnknownVertexKey."""
+        index = self._index_plans[index_name]
+        for twin in self._draft.list_twin_keys(index, entry_key):
+            if holder := self._draft.indexes.find_holder(twin, self._draft.write_set.get_index_entry(twin)):
+                return holder
+        raise UnknownVertexKey(key=index.format_entry_key(entry_key), index=index_name)
 
     def _find_all_ends(self, end_keys: dict[bytes, _EndKeys]) -> dict[bytes, _Ends]:
         """Resolve the vertex keys of many edges with one read per index. The write must not modify any index."""
@@ -261,13 +267,9 @@ class GraphWriter:
             entries = self._draft.write_set.get_index_entries(entry_keys)
             holders = list(map(entries.get, entry_keys))
             if not all(holders):
-                raise self._build_unknown_key_error(index_name, entry_keys[holders.index(None)])
+                holders = [entries[key] or self._find_twin_holder(index_name, key) for key in entry_keys]
             vertices.update(zip(unique_keys.values(), holders, strict=True))
         return {edge: (vertices.get(out_key), vertices.get(in_key)) for edge, (out_key, in_key) in end_keys.items()}
-
-    def _build_unknown_key_error(self, index_name: str, entry_key: bytes) -> QuiesceError:
-        key_text = self._index_plans[index_name].format_entry_key(entry_key)
-        return UnknownVertexKey(key=key_text, index=index_name)
 
     def _build_entry_keys(self, index_name: str, json_keys: Collection[bytes]) -> list[bytes]:
         draft = self._draft

@@ -1,0 +1,191 @@
+"""A record is the same whether Python, SQL or HTTP wrote it, in every time zone."""
+
+from collections.abc import Iterator
+from datetime import UTC, date, datetime, timedelta
+from random import Random
+from typing import Any
+from zoneinfo import ZoneInfo, available_timezones
+
+import msgspec
+import pytest
+
+from quiesce import Key, Record, create, create_edge, delete, errors, expect_free_key, update
+from quiesce.client import AsyncClient, Database
+from quiesce.records import Document
+from quiesce.records.dates import find_local_midnight, find_utc_midnight
+from quiesce.text import DAY_MS
+from quiesce.v1.databases_pb2 import ClassDefinition, PropertyDefinition, RecordCluster
+from quiesce.v1.databases_pb2 import Database as Definition
+from quiesce.v1.node_pb2 import ClusterLevel
+from quiesce_cli.web.server import WebServer
+from tests.support.cluster import InProcessCluster
+from tests.support.cluster.database import NAME, SqlDatabase
+from tests.support.nodes import entries
+from tests.support.tools.asgi import LOGGED_IN, send_request
+
+ZONES = ("UTC", "Europe/Rome", "Europe/London", "America/Sao_Paulo", "Pacific/Auckland", "Pacific/Honolulu")
+DAY = date(2020, 7, 2)
+SCHEMA = (
+    "CREATE CLASS Address",
+    "CREATE PROPERTY Address.country STRING (DEFAULT 'IT')",
+    "CREATE PROPERTY Address.since DATE",
+    "CREATE CLASS Base EXTENDS V",
+    "CREATE PROPERTY Base.status STRING (DEFAULT 'new', MANDATORY true)",
+    "CREATE CLASS Event EXTENDS Base",
+    "CREATE PROPERTY Event.day DATE",
+    "CREATE PROPERTY Event.opened DATE (DEFAULT '2001-06-03')",
+    "CREATE PROPERTY Event.price DECIMAL (DEFAULT '1.50')",
+    "CREATE PROPERTY Event.holidays EMBEDDEDLIST DATE",
+    "CREATE PROPERTY Event.address EMBEDDED Address",
+    "CREATE INDEX Event.day ON Event (day) UNIQUE",
+    "CREATE CLASS Follows EXTENDS E",
+    "CREATE PROPERTY Follows.weight INTEGER (DEFAULT 1)",
+)
+
+
+class Site:
+    """A database with the test's schema, and each route that creates an Event in it."""
+
+    def __init__(self, sql: SqlDatabase, database: Database) -> None:
+        self.sql = sql
+        self.database = database
+        self.routes = (self.write, self.write_in_transaction, self.insert, self.post)
+
+    def write(self, fields: dict[str, Any]) -> None:
+        self.database.write([create(fields, class_name="Event")])
+
+    def write_in_transaction(self, fields: dict[str, Any]) -> None:
+        self.database.run_transaction(lambda tx: tx.write([create(fields, class_name="Event")]))
+
+    def insert(self, fields: dict[str, Any]) -> None:
+        self.database.command("INSERT INTO Event CONTENT ?", [fields])
+
+    def post(self, fields: dict[str, Any]) -> None:
+        async def send(client: AsyncClient) -> Any:
+            body = msgspec.json.encode({"@class": "Event", **fields})
+            server = WebServer(client, "", "localhost:2480")
+            return await send_request(server, "POST", f"/document/{NAME}", LOGGED_IN, body)
+
+        response = self.sql.cluster.run_with_client(send)
+        assert response.status == 201, response.error
+
+    def write_as_old_client(self, day: date) -> Record:
+        [written] = self.sql.write([create({"day": day, "status": "old"}, class_name="Event")])
+        return self.database.get_one(written.rid)
+
+
+def raise_level(cluster: InProcessCluster) -> None:
+    cluster.apply(entries.command(raise_level=ClusterLevel(level=6, version="test")))
+
+
+@pytest.fixture
+def site(zone: str) -> Iterator[Site]:
+    with SqlDatabase() as sql, sql.cluster.client() as client:
+        raise_level(sql.cluster)
+        sql.set_time_zone(zone)
+        sql.run(*SCHEMA)
+        yield Site(sql, client.database(NAME))
+
+
+def draw_fields(random: Random) -> dict[str, Any]:
+    def draw_day() -> date:
+        # On 2018-11-04, São Paulo had no midnight.
+        return random.choice((date(2018, 11, 4), date(1950, 1, 1) + timedelta(days=random.randrange(30_000))))
+
+    optional = {"status": "paid", "price": None, "holidays": [draw_day(), draw_day()], "address": {"since": draw_day()}}
+    return {"day": draw_day()} | {name: value for name, value in optional.items() if random.random() < 0.6}
+
+
+@pytest.mark.parametrize("zone", ZONES)
+def test_all_routes_store_the_same_record(site: Site, zone: str) -> None:
+    random = Random(zone)
+    database = site.database
+    for fields in (draw_fields(random) for _ in range(4)):
+        expected = {"@class": "Event", "status": "new", "opened": date(2001, 6, 3), "price": 1.5, **fields}
+        if "address" in fields:
+            expected["address"] = Document({"@class": "Address", "country": "IT", **fields["address"]})
+        bodies = set()
+        for route in site.routes:
+            route(fields)
+            [record] = database.scan(class_name="Event")
+            assert record.document() == expected, route
+            assert database.get_one(record.rid) == record
+            assert database.lookup("Event.day", [[fields["day"]]]) == [[record]]
+            assert list(database.query("SELECT FROM Event WHERE day = ?", [fields["day"]])) == [record]
+            assert database.run_transaction(lambda tx, rid=record.rid: tx.get_one(rid)) == record
+            with pytest.raises(errors.DuplicateKey):
+                site.write({"day": fields["day"]})
+
+            database.write([update(record.rid, record)])
+            bodies |= {record.body, database.get_one(record.rid).body}
+            database.write([delete(record.rid)])
+        assert len(bodies) == 1
+
+
+@pytest.mark.parametrize("zone", ["Europe/Rome", "Pacific/Auckland", "Pacific/Honolulu"])
+def test_date_of_an_old_client_is_found_and_collides(site: Site) -> None:
+    database = site.database
+    old = site.write_as_old_client(DAY)
+    for route in (site.write, site.write_in_transaction, site.insert):
+        with pytest.raises(errors.DuplicateKey, match=old.rid):
+            route({"day": DAY})
+    with pytest.raises(errors.DuplicateKey):
+        database.write([expect_free_key("Event.day", [DAY])])
+    site.write({"day": DAY + timedelta(days=1)})
+    site.write({"day": DAY - timedelta(days=1)})
+    assert database.lookup("Event.day", [[DAY]]) == [[old]]
+
+    edge = create_edge(Key("Event.day", DAY), Key("Event.day", DAY + timedelta(days=1)), class_name="Follows")
+    database.write([edge])
+    database.run_transaction(lambda tx: tx.write([edge]))
+    assert [(edge["out"], edge["weight"]) for edge in database.scan(class_name="Follows")] == [(old.rid, 1)] * 2
+
+    database.command("ALTER PROPERTY Event.day READONLY true")
+    assert database.change(old.rid, lambda event: {**event, "status": "seen"})["day"] == DAY
+    assert database.lookup("Event.day", [[DAY]])[0][0]["status"] == "seen"
+
+
+@pytest.mark.parametrize("zone", ["Europe/Rome"])
+def test_time_of_day_is_dropped_from_a_new_date_but_kept_in_a_stored_one(site: Site) -> None:
+    evening = datetime(2020, 7, 1, 23, tzinfo=UTC)
+    old = site.write_as_old_client(evening)
+    site.database.write([update(old.rid, old)])
+    site.write({"day": evening})
+    assert [event["day"] for event in site.database.scan(class_name="Event")] == [evening, DAY]
+
+
+@pytest.mark.parametrize("zone", ["UTC"])
+def test_create_follows_defaults_that_another_client_changes(site: Site) -> None:
+    def create_address() -> Any:
+        [written] = site.database.write([create({}, class_name="Address")])
+        return site.database.get_one(written.rid).get("country")
+
+    assert create_address() == "IT"
+    site.sql.run("ALTER PROPERTY Address.country DEFAULT 'FR'")
+    assert create_address() == "FR"
+    site.sql.run("DROP PROPERTY Address.country")
+    assert create_address() is None
+
+
+def test_nodes_find_the_day_of_a_midnight_without_the_time_zone_database() -> None:
+    for name in available_timezones():
+        for utc_ms in range(0, 21_000 * DAY_MS, 293 * DAY_MS):
+            assert find_utc_midnight(find_local_midnight(utc_ms, ZoneInfo(name)), name) == utc_ms, name
+
+
+@pytest.mark.parametrize("type_name", ["STRING", "ANY"])
+def test_unsupported_regexp_refuses_changed_values_from_level_6(type_name: str) -> None:
+    code = PropertyDefinition(name="code", type=type_name, regexp="(?=.*[0-9]).*")
+    item = ClassDefinition(name="Item", default_cluster_id=9, cluster_ids=[9], properties=[code])
+    with InProcessCluster() as cluster, cluster.client() as client:
+        cluster.load_database(Definition(name=NAME, clusters=[RecordCluster(id=9, name="item")], classes=[item]))
+        database = client.database(NAME)
+        [old] = database.write([create({"code": "a"}, class_name="Item")])
+
+        raise_level(cluster)
+        for operation in (create({"code": "b"}, class_name="Item"), update(old.rid, {"@class": "Item", "code": "b"})):
+            with pytest.raises(errors.ConstraintViolated, match=r"look-ahead .* ALTER PROPERTY Item\.code REGEXP"):
+                database.write([operation])
+        database.write([create({}, class_name="Item"), update(old.rid, {"@class": "Item", "code": "a", "seen": 1})])
+        database.command("ALTER PROPERTY Item.code REGEXP null")
+        database.write([create({"code": "b"}, class_name="Item")])
