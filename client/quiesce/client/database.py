@@ -11,6 +11,7 @@ from quiesce.client.raw import AsyncRawClient, to_read_consistency
 from quiesce.client.record_change import ChangeFunction, RecordChange
 from quiesce.client.results import AsyncScan, GetResult, LookupResult, WriteResult
 from quiesce.client.sql.options import StatementOptions
+from quiesce.client.value_rules import ValueRules
 from quiesce.client.watch import WatchEvent, build_watch_request, stream_events
 from quiesce.errors import UNCERTAIN_WRITE, note_interrupt
 from quiesce.limits import MESSAGE_BYTES
@@ -50,6 +51,7 @@ class AsyncDatabase:
 
     def __init__(self, raw: AsyncRawClient, name: str) -> None:
         self._raw = raw
+        self._value_rules = ValueRules(raw)
         self.name = arguments.check_database_name(name)
 
     def __repr__(self) -> str:
@@ -88,7 +90,7 @@ class AsyncDatabase:
         response = await self._raw.get(self.name, ids, stale=stale, min_index=min_index, timeout_s=timeout_s)
         result = GetResult.from_records(response.index, map(Record.from_proto, response.records))
         if digest := response.value_rules_digest:
-            await self._raw.value_rules.restore_dates(self.name, digest, result.values(), timeout_s)
+            await self._value_rules.restore_dates(self.name, digest, result.values(), timeout_s)
         return result
 
     async def get_one(
@@ -173,7 +175,7 @@ class AsyncDatabase:
         result = LookupResult.from_proto(response)
         if digest := response.value_rules_digest:
             records = (record for matches in result for record in matches)
-            await self._raw.value_rules.restore_dates(self.name, digest, records, attempts.timeout_s)
+            await self._value_rules.restore_dates(self.name, digest, records, attempts.timeout_s)
         return result
 
     def scan(
@@ -256,7 +258,7 @@ class AsyncDatabase:
             1
         """
         with note_interrupt(UNCERTAIN_WRITE):
-            return await self._raw.value_rules.write(self.name, operations, self._raw.resolve_timeout(timeout))
+            return await self._value_rules.write(self.name, operations, self._raw.resolve_timeout(timeout))
 
     async def change(self, rid: RID | str, function: ChangeFunction, *, timeout: Duration | None = None) -> Record:
         """Update a record by applying a function to it, without overwriting concurrent changes.
@@ -321,7 +323,7 @@ class AsyncDatabase:
         """
         request = build_watch_request(self.name, after)
         events = stream_events(self._raw.calls, request, progress=progress)
-        return self._raw.value_rules.restore_watched_dates(self.name, events)
+        return self._value_rules.restore_watched_dates(self.name, events)
 
     # --- SQL and transactions
 

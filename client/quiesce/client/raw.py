@@ -14,7 +14,6 @@ from quiesce.client.calls import CallDispatcher, fetch_pages
 from quiesce.client.results import WriteResult, scan_batches
 from quiesce.client.retries import LOST_ATTEMPT, RetryState
 from quiesce.client.sql.options import StatementOptions
-from quiesce.client.value_rules import ValueRules
 from quiesce.client.watch import RawWatchEvent, build_watch_request, stream_raw_events
 from quiesce.client.writes import SessionWriter, check_batch
 from quiesce.durations import POLL_S
@@ -29,6 +28,7 @@ from quiesce.errors import (
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import RID, RawRecord, arguments
 from quiesce.records.arguments import Duration
+from quiesce.records.schema import Schema
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.method import Idempotency
 from quiesce.v1 import databases_pb2, records_pb2
@@ -58,7 +58,8 @@ class AsyncRawClient:
         self.writes = writes
         # Cached definitions by database name, oldest first. `sql.single_reads` plans queries with them.
         self.definitions: dict[str, KnownDefinition] = {}
-        self.value_rules = ValueRules(self)
+        # The schemas of the databases that have defaults or DATEs, by name and oldest first. See `value_rules`.
+        self.rule_schemas: dict[str, Schema] = {}
 
     def resolve_timeout(self, timeout: Duration | None) -> float:
         """Convert a `timeout` argument to seconds. None means the client's default timeout."""

@@ -32,12 +32,12 @@ _MIN_TIMEOUT_S = 0.001
 
 
 class ValueRules:
-    """The schemas that one client has last seen, and the calls that depend on them."""
+    """The calls that depend on the value rules."""
 
     def __init__(self, raw: AsyncRawClient) -> None:
         self._raw = raw
-        # By database name, oldest first. Only the parts that `Schema.value_rules_digest` covers may be used.
-        self._schemas: dict[str, Schema] = {}
+        # All handles of a client share these. Only the parts that `Schema.value_rules_digest` covers may be used.
+        self._schemas = raw.rule_schemas
 
     async def write(self, database: str, operations: Sequence[Operation], timeout_s: float) -> WriteResult:
         """Complete the operations with the database's current rules, and apply them."""

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from rocksdict import RdictIter, Snapshot
 
+from quiesce.date_keys import has_twin_keys, list_all_twins
 from quiesce.errors import (
     DamagedStore,
     DatabaseImporting,
@@ -25,7 +26,6 @@ from quiesce.errors import (
 from quiesce.indexing import IndexPlan, plan_index
 from quiesce.limits import INDEX_PAGE_ENTRIES, READ_CPU_S, READ_RESPONSE_BYTES
 from quiesce.records.changes import ChangePosition
-from quiesce.records.dates import has_twin_keys, list_all_twins
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.v1.audit_pb2 import AuditChainState, AuditEntry
 from quiesce.v1.databases_pb2 import Database

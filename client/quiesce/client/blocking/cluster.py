@@ -1341,9 +1341,9 @@ class RawClient(base.RawClientBase):
         """Return the databases. With `all`, include unfinished imports and the `system` database."""
         return self._thread.run(self._async_client.list_databases(all=all))
 
-    def get_definition(self, name: str) -> databases_pb2.Database:
+    def get_definition(self, name: str, *, timeout_s: float | None = None) -> databases_pb2.Database:
         """Return the record clusters, classes and indexes of a database."""
-        return self._thread.run(self._async_client.get_definition(name))
+        return self._thread.run(self._async_client.get_definition(name, timeout_s=timeout_s))
 
     def create_database(self, name: str, *, importing: bool = False, request_id: str = "") -> databases_pb2.Database:
         """Create a database. With `importing`, the database stays hidden until `publish_database`.
@@ -1371,9 +1371,10 @@ class RawClient(base.RawClientBase):
         undoes: Sequence[int] = (),
         undoes_period: StatementPeriod | None = None,
         statement_continues: bool = False,
+        value_rules_digest: bytes = b"",
         timeout_s: float | None = None,
     ) -> WriteResult:
-        """Apply operations like `AsyncDatabase.write`, optionally as one part of a larger statement.
+        """Apply operations exactly as given, without defaults, optionally as one part of a larger statement.
 
         Args:
             database: the database name.
@@ -1388,6 +1389,7 @@ class RawClient(base.RawClientBase):
             undoes_period: replaces `undoes` if there are more than 10,000 statements.
             statement_continues: whether more writes of this statement follow. If a failover loses them, it reports the
                 statement as incomplete.
+            value_rules_digest: fail with InvalidRequest unless the schema has this digest (default: no check).
             timeout_s: the time limit for the whole call (default: the client's timeout).
         """
         return self._thread.run(
@@ -1400,6 +1402,7 @@ class RawClient(base.RawClientBase):
                 undoes=undoes,
                 undoes_period=undoes_period,
                 statement_continues=statement_continues,
+                value_rules_digest=value_rules_digest,
                 timeout_s=timeout_s,
             )
         )

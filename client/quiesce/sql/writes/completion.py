@@ -10,9 +10,9 @@ from typing import Any
 
 import msgspec
 
+from quiesce.date_keys import find_local_midnight
 from quiesce.errors import InvalidDocument
 from quiesce.records import Document, decode_document, encode_document
-from quiesce.records.dates import find_local_midnight
 from quiesce.records.schema import Schema
 from quiesce.records.types import Instant, is_string
 from quiesce.sql.expressions.evaluation import EvaluationContext

@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 
 from quiesce import indexing
+from quiesce.date_keys import list_utc_twins
 from quiesce.errors import (
     InvalidRequest,
     InvalidTransaction,
@@ -17,7 +18,6 @@ from quiesce.errors import (
     UnknownVertexKey,
 )
 from quiesce.records import RID, Document, RecordKind, decode_document, encode_document
-from quiesce.records.dates import list_utc_twins
 from quiesce.records.temporary_ids import allocate_temporary_id, replace_temporary_ids
 from quiesce.sql.database_access import DatabaseView
 from quiesce.sql.record_writes import RecordWrite

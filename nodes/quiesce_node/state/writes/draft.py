@@ -3,9 +3,9 @@
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from quiesce.date_keys import find_utc_midnight, list_utc_twins
 from quiesce.errors import DatabaseImporting, InvalidRequest, StaleVersion, UnknownRecord, UnknownRecordCluster
 from quiesce.indexing import IndexPlan, build_index_entries
-from quiesce.records.dates import find_utc_midnight, list_utc_twins
 from quiesce_core.schema.compiled_schema import ClassPlan, CompiledSchema
 from quiesce_core.schema.constraints import Constraint, check_constraints, check_read_only_unchanged
 from quiesce_core.schema.write_budget import WriteBudget
@@ -26,7 +26,7 @@ class WriteDraft:
         self.schema = schema
         self.budget = budget
         self.strict_values = strict_values
-        # Whether a DATE may be stored in two forms, which count as one value. See `quiesce.records.dates`.
+        # Whether a DATE may be stored in two forms, which count as one value. See `quiesce.date_keys`.
         self.has_twin_dates = strict_values and schema.time_zone_name != "UTC"
         # The unique keys whose twins `finish` must check.
         self._new_unique_keys: list[tuple[IndexPlan, bytes]] = []

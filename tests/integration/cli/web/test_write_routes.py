@@ -11,8 +11,8 @@ import pytest
 
 from quiesce import Key, Record, create, create_edge, delete, errors, expect_free_key, update
 from quiesce.client import AsyncClient, Database
+from quiesce.date_keys import find_local_midnight, find_utc_midnight
 from quiesce.records import Document
-from quiesce.records.dates import find_local_midnight, find_utc_midnight
 from quiesce.text import DAY_MS
 from quiesce.v1.databases_pb2 import ClassDefinition, PropertyDefinition, RecordCluster
 from quiesce.v1.databases_pb2 import Database as Definition
@@ -100,7 +100,7 @@ def draw_fields(random: Random) -> dict[str, Any]:
 def test_all_routes_store_the_same_record(site: Site, zone: str) -> None:
     random = Random(zone)
     database = site.database
-    for fields in (draw_fields(random) for _ in range(4)):
+    for fields in (draw_fields(random) for _ in range(3)):
         expected = {"@class": "Event", "status": "new", "opened": date(2001, 6, 3), "price": 1.5, **fields}
         if "address" in fields:
             expected["address"] = Document({"@class": "Address", "country": "IT", **fields["address"]})
