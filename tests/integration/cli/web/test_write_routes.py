@@ -1,5 +1,6 @@
 """A record is the same whether Python, SQL or HTTP wrote it, in every time zone."""
 
+import asyncio
 from collections.abc import Iterator
 from datetime import UTC, date, datetime, timedelta
 from random import Random
@@ -10,7 +11,7 @@ import msgspec
 import pytest
 
 from quiesce import Key, Record, create, create_edge, delete, errors, expect_free_key, update
-from quiesce.client import AsyncClient, Database
+from quiesce.client import Database
 from quiesce.date_keys import find_local_midnight, find_utc_midnight
 from quiesce.records import Document
 from quiesce.text import DAY_MS
@@ -21,7 +22,7 @@ from quiesce_cli.web.server import WebServer
 from tests.support.cluster import InProcessCluster
 from tests.support.cluster.database import NAME, SqlDatabase
 from tests.support.nodes import entries
-from tests.support.tools.asgi import LOGGED_IN, send_request
+from tests.support.tools.asgi import LOGGED_IN, AsgiResponse, send_request
 
 ZONES = ("UTC", "Europe/Rome", "Europe/London", "America/Sao_Paulo", "Pacific/Auckland", "Pacific/Honolulu")
 DAY = date(2020, 7, 2)
@@ -61,12 +62,14 @@ class Site:
         self.database.command("INSERT INTO Event CONTENT ?", [fields])
 
     def post(self, fields: dict[str, Any]) -> None:
-        async def send(client: AsyncClient) -> Any:
+        async def send() -> AsgiResponse:
             body = msgspec.json.encode({"@class": "Event", **fields})
-            server = WebServer(client, "", "localhost:2480")
-            return await send_request(server, "POST", f"/document/{NAME}", LOGGED_IN, body)
+            async with self.sql.cluster.connect() as client:
+                server = WebServer(client, "", "localhost:2480")
+                return await send_request(server, "POST", f"/document/{NAME}", LOGGED_IN, body)
 
-        response = self.sql.cluster.run_with_client(send)
+        # Virtual time would jump to the timeout while the statement runs in its thread.
+        response = asyncio.run(send())
         assert response.status == 201, response.error
 
     def write_as_old_client(self, day: date) -> Record:
