@@ -193,9 +193,9 @@ def test_queries_read_and_decode_only_what_they_need(monkeypatch: pytest.MonkeyP
     decoded_rids = []
     decode_record = RecordRow.from_record
 
-    def observe_decoding(record: RawRecord, zone: Any) -> RecordRow:
+    def observe_decoding(record: RawRecord, *arguments: Any) -> RecordRow:
         decoded_rids.append(record.rid)
-        return decode_record(record, zone)
+        return decode_record(record, *arguments)
 
     monkeypatch.setattr(RecordRow, "from_record", observe_decoding)
     database.run("select from P where n = 5", "select n, count(*) from P group by n")
