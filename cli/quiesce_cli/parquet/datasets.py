@@ -10,8 +10,9 @@ from typing import Literal, NamedTuple
 from quiesce.errors import DatabaseImporting
 from quiesce.limits import PARQUET_COLUMNS
 from quiesce.records.schema import Schema
-from quiesce.unicode import to_upper_case
+from quiesce.unicode import to_lower_case, to_upper_case
 from quiesce.v1.databases_pb2 import DATABASE_STATE_IMPORTING, PropertyDefinition
+from quiesce_core.orientdb.class_filter import ClassFilter
 
 RID_COLUMN = "_rid"
 VERSION_COLUMN = "_version"
@@ -55,12 +56,10 @@ class Dataset:
     cluster_ids: tuple[int, ...]
 
 
-def select_datasets(
-    schema: Schema, include_classes: Collection[str] | None = None, exclude_classes: Collection[str] = ()
-) -> list[Dataset]:
+def select_datasets(schema: Schema, classes: ClassFilter) -> list[Dataset]:
     """Return the datasets to export: one for each selected class that has record clusters.
 
-    Without `include_classes`, all classes are selected, and any records without a class form one more dataset.
+    Unless the filter lists the classes to include, any records without a class form one more dataset.
 
     Raises:
         UnknownClass: an included or excluded class does not exist.
@@ -70,17 +69,17 @@ def select_datasets(
     if database.state == DATABASE_STATE_IMPORTING:
         raise DatabaseImporting(database=database.name)
 
-    included = {schema.get_class(name).name for name in include_classes or ()}
-    excluded = {schema.get_class(name).name for name in exclude_classes}
-    datasets = []
-    for definition in database.classes:
-        is_included = not included or definition.name in included
-        if definition.cluster_ids and is_included and definition.name not in excluded:
-            datasets.append(Dataset(definition.name, _name_directory(definition.name), tuple(definition.cluster_ids)))
+    classes.check_names(schema)
+    selected_names = classes.select_classes(schema)
+    datasets = [
+        Dataset(definition.name, _name_directory(definition.name), tuple(definition.cluster_ids))
+        for definition in database.classes
+        if definition.cluster_ids and to_lower_case(definition.name) in selected_names
+    ]
 
     # A record cluster that a merging import is still filling is hidden from all readers.
     classless = [cluster for cluster in database.clusters if cluster.id not in schema.owners and not cluster.importing]
-    if not included and any(cluster.records for cluster in classless):
+    if classes.included is None and any(cluster.records for cluster in classless):
         datasets.append(Dataset(None, _CLASSLESS_DIRECTORY, tuple(cluster.id for cluster in classless)))
     return datasets
 

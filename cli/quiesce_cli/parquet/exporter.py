@@ -6,7 +6,7 @@ import functools
 import importlib
 import json
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime, time, tzinfo
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -19,6 +19,7 @@ from quiesce.v1.records_pb2 import ScanResponse
 from quiesce_cli.parquet.datasets import Dataset, PropertyColumn, plan_columns, select_datasets
 from quiesce_cli.parquet.destination import ExportDestination
 from quiesce_core._native import split_scan
+from quiesce_core.orientdb.class_filter import ClassFilter
 from quiesce_core.records.scans import ExportClient, write_scan
 
 if TYPE_CHECKING:
@@ -74,8 +75,7 @@ async def export_parquet(
     database: str,
     destination: ExportDestination,
     *,
-    include_classes: Collection[str] | None = None,
-    exclude_classes: Collection[str] = (),
+    classes: ClassFilter | None = None,
     source: Mapping[str, Any] | None = None,
     on_progress: Callable[[int, int], None] = lambda _done, _total: None,
 ) -> ParquetManifest:
@@ -87,15 +87,14 @@ async def export_parquet(
         client: a cluster client, or a `PointExportClient` to export from a backup.
         database: the name of the database.
         destination: where the files are stored. An existing export is kept until the scan has started.
-        include_classes: export only these classes, without their subclasses. None exports all records.
-        exclude_classes: do not export these classes.
+        classes: the classes to export. None exports all records.
         source: a description of the recovery point, for the manifest.
         on_progress: called with the number of records exported so far, and the total.
 
     Raises:
         FileUnusable, UnknownDatabase, UnknownClass, ...: the export failed. Partial output is marked as incomplete.
     """
-    create_writer = functools.partial(_DatasetWriter, destination, include_classes, exclude_classes, on_progress)
+    create_writer = functools.partial(_DatasetWriter, destination, classes or ClassFilter(), on_progress)
     writer = await write_scan(client, database, create_writer, _DatasetWriter.write_scan_message)
     manifest = writer.finish_export(source)
     destination.publish(json.dumps(asdict(manifest), indent=2).encode() + b"\n")
@@ -119,8 +118,7 @@ class _DatasetWriter:
     def __init__(
         self,
         destination: ExportDestination,
-        include_classes: Collection[str] | None,
-        exclude_classes: Collection[str],
+        classes: ClassFilter,
         on_progress: Callable[[int, int], None],
         first_message: ScanResponse,
     ) -> None:
@@ -143,7 +141,7 @@ class _DatasetWriter:
         self._schema = Schema(first_message.database)
         self._log_index = first_message.index
 
-        for dataset in select_datasets(self._schema, include_classes, exclude_classes):
+        for dataset in select_datasets(self._schema, classes):
             report = self._create_report(dataset)
             self._reports.append(report)
             self._reports_by_cluster |= dict.fromkeys(dataset.cluster_ids, report)

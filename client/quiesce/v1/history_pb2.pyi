@@ -143,7 +143,7 @@ class GetHistoryRequest(_message.Message):
     until_ms: _builtins.int
     user: _builtins.str
     class_name: _builtins.str
-    """Return only statements that changed records of this class, not including its subclasses."""
+    """Return only statements that changed records of this class, or of one of its subclasses at that time."""
     min_records: _builtins.int
     """Return only statements that changed at least this many records."""
     limit: _builtins.int

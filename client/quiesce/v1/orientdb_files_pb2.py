@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from quiesce.v1 import access_pb2 as quiesce_dot_v1_dot_access__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1fquiesce/v1/orientdb_files.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\"S\n\rImportRequest\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x18.quiesce.v1.ImportHeaderH\x00\x12\x0e\n\x04\x64\x61ta\x18\x02 \x01(\x0cH\x00\x42\x06\n\x04part\"a\n\x0cImportHeader\x12\x10\n\x08\x64\x61tabase\x18\x01 \x01(\t\x12\x11\n\tfile_name\x18\x02 \x01(\t\x12,\n\x08settings\x18\x03 \x01(\x0b\x32\x1a.quiesce.v1.ImportSettings\"\xea\x04\n\x0eImportSettings\x12\r\n\x05merge\x18\x01 \x01(\x08\x12!\n\x14preserve_cluster_ids\x18\x02 \x01(\x08H\x00\x88\x01\x01\x12\x1a\n\rpreserve_rids\x18\x03 \x01(\x08H\x01\x88\x01\x01\x12\x1a\n\rmigrate_links\x18\x04 \x01(\x08H\x02\x88\x01\x01\x12\x1f\n\x12\x64\x65lete_rid_mapping\x18\x05 \x01(\x08H\x03\x88\x01\x01\x12\x17\n\x0finclude_classes\x18\x06 \x03(\t\x12\x17\n\x0f\x65xclude_classes\x18\x07 \x03(\t\x12\x18\n\x10include_clusters\x18\x08 \x03(\t\x12\x18\n\x10\x65xclude_clusters\x18\t \x03(\t\x12\x1c\n\x0finclude_records\x18\n \x01(\x08H\x04\x88\x01\x01\x12\x1c\n\x0finclude_indexes\x18\x0b \x01(\x08H\x05\x88\x01\x01\x12#\n\x16include_manual_indexes\x18\x0c \x01(\x08H\x06\x88\x01\x01\x12\x10\n\x08on_error\x18\r \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x0e \x01(\x08\x12\x1a\n\x12\x64iscard_unfinished\x18\x0f \x01(\x08\x12\x11\n\ttime_zone\x18\x10 \x01(\t\x12\x1d\n\x15\x61llow_unknown_version\x18\x11 \x01(\x08\x42\x17\n\x15_preserve_cluster_idsB\x10\n\x0e_preserve_ridsB\x10\n\x0e_migrate_linksB\x15\n\x13_delete_rid_mappingB\x12\n\x10_include_recordsB\x12\n\x10_include_indexesB\x19\n\x17_include_manual_indexes\"h\n\x0c\x46ileProgress\x12\"\n\x04step\x18\x05 \x01(\x0e\x32\x14.quiesce.v1.FileStep\x12\x0c\n\x04\x64one\x18\x02 \x01(\x04\x12\r\n\x05total\x18\x03 \x01(\x04J\x04\x08\x01\x10\x02J\x04\x08\x04\x10\x05R\x05titleR\x04unit\"2\n\x11RecordClusterDone\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07records\x18\x02 \x01(\x04\"n\n\x11ImportKeyConflict\x12\r\n\x05index\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\t\x12\x0b\n\x03rid\x18\x03 \x01(\t\x12\r\n\x05other\x18\x04 \x01(\t\x12\x0c\n\x04\x62yte\x18\x05 \x01(\x04\x12\x13\n\x0bin_database\x18\x06 \x01(\x08\"T\n\x13ImportSkippedRecord\x12\x0f\n\x07section\x18\x01 \x01(\t\x12\x0e\n\x06record\x18\x02 \x01(\t\x12\x0c\n\x04\x62yte\x18\x03 \x01(\x04\x12\x0e\n\x06reason\x18\x04 \x01(\t\"\x9e\x02\n\x0eImportResponse\x12\x12\n\x08received\x18\x01 \x01(\x04H\x00\x12,\n\x08progress\x18\x02 \x01(\x0b\x32\x18.quiesce.v1.FileProgressH\x00\x12\x35\n\x0c\x63luster_done\x18\x05 \x01(\x0b\x32\x1d.quiesce.v1.RecordClusterDoneH\x00\x12\x35\n\x0ckey_conflict\x18\x06 \x01(\x0b\x32\x1d.quiesce.v1.ImportKeyConflictH\x00\x12\x32\n\x07skipped\x18\x07 \x01(\x0b\x32\x1f.quiesce.v1.ImportSkippedRecordH\x00\x12\x10\n\x06report\x18\x04 \x01(\x0cH\x00\x42\x07\n\x05\x65ventJ\x04\x08\x03\x10\x04R\x07message\"0\n\rExportRequest\x12\x10\n\x08\x64\x61tabase\x18\x01 \x01(\t\x12\r\n\x05plain\x18\x02 \x01(\x08\"\xaf\x01\n\x0e\x45xportResponse\x12,\n\x08progress\x18\x01 \x01(\x0b\x32\x18.quiesce.v1.FileProgressH\x00\x12\x35\n\x0c\x63luster_done\x18\x05 \x01(\x0b\x32\x1d.quiesce.v1.RecordClusterDoneH\x00\x12\x0e\n\x04\x64\x61ta\x18\x03 \x01(\x0cH\x00\x12\x10\n\x06report\x18\x04 \x01(\x0cH\x00\x42\x07\n\x05\x65ventJ\x04\x08\x02\x10\x03R\x07message*e\n\x08\x46ileStep\x12\x19\n\x15\x46ILE_STEP_UNSPECIFIED\x10\x00\x12\x14\n\x10\x46ILE_STEP_SURVEY\x10\x01\x12\x13\n\x0f\x46ILE_STEP_CHECK\x10\x02\x12\x13\n\x0f\x46ILE_STEP_WRITE\x10\x03\x32\xaa\x01\n\rOrientDbFiles\x12I\n\x06Import\x12\x19.quiesce.v1.ImportRequest\x1a\x1a.quiesce.v1.ImportResponse\"\x04\xc8\xa5\x19\x05(\x01\x30\x01\x12N\n\x06\x45xport\x12\x19.quiesce.v1.ExportRequest\x1a\x1a.quiesce.v1.ExportResponse\"\x0b\x90\x02\x01\xc8\xa5\x19\x03\xd0\xa5\x19\x04\x30\x01\x42\x44\n\nquiesce.v1B\x12OrientDbFilesProtoP\x01Z example.com/quiesce/v1;quiescev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1fquiesce/v1/orientdb_files.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\"S\n\rImportRequest\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x18.quiesce.v1.ImportHeaderH\x00\x12\x0e\n\x04\x64\x61ta\x18\x02 \x01(\x0cH\x00\x42\x06\n\x04part\"a\n\x0cImportHeader\x12\x10\n\x08\x64\x61tabase\x18\x01 \x01(\t\x12\x11\n\tfile_name\x18\x02 \x01(\t\x12,\n\x08settings\x18\x03 \x01(\x0b\x32\x1a.quiesce.v1.ImportSettings\"\x9a\x05\n\x0eImportSettings\x12\r\n\x05merge\x18\x01 \x01(\x08\x12!\n\x14preserve_cluster_ids\x18\x02 \x01(\x08H\x00\x88\x01\x01\x12\x1a\n\rpreserve_rids\x18\x03 \x01(\x08H\x01\x88\x01\x01\x12\x1a\n\rmigrate_links\x18\x04 \x01(\x08H\x02\x88\x01\x01\x12\x1f\n\x12\x64\x65lete_rid_mapping\x18\x05 \x01(\x08H\x03\x88\x01\x01\x12\x17\n\x0finclude_classes\x18\x06 \x03(\t\x12\x17\n\x0f\x65xclude_classes\x18\x07 \x03(\t\x12\x18\n\x10include_clusters\x18\x08 \x03(\t\x12\x18\n\x10\x65xclude_clusters\x18\t \x03(\t\x12\x1c\n\x0finclude_records\x18\n \x01(\x08H\x04\x88\x01\x01\x12\x1c\n\x0finclude_indexes\x18\x0b \x01(\x08H\x05\x88\x01\x01\x12#\n\x16include_manual_indexes\x18\x0c \x01(\x08H\x06\x88\x01\x01\x12\x10\n\x08on_error\x18\r \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x0e \x01(\x08\x12\x1a\n\x12\x64iscard_unfinished\x18\x0f \x01(\x08\x12\x11\n\ttime_zone\x18\x10 \x01(\t\x12\x1d\n\x15\x61llow_unknown_version\x18\x11 \x01(\x08\x12\x16\n\x0e\x65xact_includes\x18\x12 \x01(\x08\x12\x16\n\x0e\x65xact_excludes\x18\x13 \x01(\x08\x42\x17\n\x15_preserve_cluster_idsB\x10\n\x0e_preserve_ridsB\x10\n\x0e_migrate_linksB\x15\n\x13_delete_rid_mappingB\x12\n\x10_include_recordsB\x12\n\x10_include_indexesB\x19\n\x17_include_manual_indexes\"h\n\x0c\x46ileProgress\x12\"\n\x04step\x18\x05 \x01(\x0e\x32\x14.quiesce.v1.FileStep\x12\x0c\n\x04\x64one\x18\x02 \x01(\x04\x12\r\n\x05total\x18\x03 \x01(\x04J\x04\x08\x01\x10\x02J\x04\x08\x04\x10\x05R\x05titleR\x04unit\"2\n\x11RecordClusterDone\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07records\x18\x02 \x01(\x04\"n\n\x11ImportKeyConflict\x12\r\n\x05index\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\t\x12\x0b\n\x03rid\x18\x03 \x01(\t\x12\r\n\x05other\x18\x04 \x01(\t\x12\x0c\n\x04\x62yte\x18\x05 \x01(\x04\x12\x13\n\x0bin_database\x18\x06 \x01(\x08\"T\n\x13ImportSkippedRecord\x12\x0f\n\x07section\x18\x01 \x01(\t\x12\x0e\n\x06record\x18\x02 \x01(\t\x12\x0c\n\x04\x62yte\x18\x03 \x01(\x04\x12\x0e\n\x06reason\x18\x04 \x01(\t\"\x9e\x02\n\x0eImportResponse\x12\x12\n\x08received\x18\x01 \x01(\x04H\x00\x12,\n\x08progress\x18\x02 \x01(\x0b\x32\x18.quiesce.v1.FileProgressH\x00\x12\x35\n\x0c\x63luster_done\x18\x05 \x01(\x0b\x32\x1d.quiesce.v1.RecordClusterDoneH\x00\x12\x35\n\x0ckey_conflict\x18\x06 \x01(\x0b\x32\x1d.quiesce.v1.ImportKeyConflictH\x00\x12\x32\n\x07skipped\x18\x07 \x01(\x0b\x32\x1f.quiesce.v1.ImportSkippedRecordH\x00\x12\x10\n\x06report\x18\x04 \x01(\x0cH\x00\x42\x07\n\x05\x65ventJ\x04\x08\x03\x10\x04R\x07message\"0\n\rExportRequest\x12\x10\n\x08\x64\x61tabase\x18\x01 \x01(\t\x12\r\n\x05plain\x18\x02 \x01(\x08\"\xaf\x01\n\x0e\x45xportResponse\x12,\n\x08progress\x18\x01 \x01(\x0b\x32\x18.quiesce.v1.FileProgressH\x00\x12\x35\n\x0c\x63luster_done\x18\x05 \x01(\x0b\x32\x1d.quiesce.v1.RecordClusterDoneH\x00\x12\x0e\n\x04\x64\x61ta\x18\x03 \x01(\x0cH\x00\x12\x10\n\x06report\x18\x04 \x01(\x0cH\x00\x42\x07\n\x05\x65ventJ\x04\x08\x02\x10\x03R\x07message*e\n\x08\x46ileStep\x12\x19\n\x15\x46ILE_STEP_UNSPECIFIED\x10\x00\x12\x14\n\x10\x46ILE_STEP_SURVEY\x10\x01\x12\x13\n\x0f\x46ILE_STEP_CHECK\x10\x02\x12\x13\n\x0f\x46ILE_STEP_WRITE\x10\x03\x32\xaa\x01\n\rOrientDbFiles\x12I\n\x06Import\x12\x19.quiesce.v1.ImportRequest\x1a\x1a.quiesce.v1.ImportResponse\"\x04\xc8\xa5\x19\x05(\x01\x30\x01\x12N\n\x06\x45xport\x12\x19.quiesce.v1.ExportRequest\x1a\x1a.quiesce.v1.ExportResponse\"\x0b\x90\x02\x01\xc8\xa5\x19\x03\xd0\xa5\x19\x04\x30\x01\x42\x44\n\nquiesce.v1B\x12OrientDbFilesProtoP\x01Z example.com/quiesce/v1;quiescev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -37,28 +37,28 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_ORIENTDBFILES'].methods_by_name['Import']._serialized_options = b'\310\245\031\005'
   _globals['_ORIENTDBFILES'].methods_by_name['Export']._loaded_options = None
   _globals['_ORIENTDBFILES'].methods_by_name['Export']._serialized_options = b'\220\002\001\310\245\031\003\320\245\031\004'
-  _globals['_FILESTEP']._serialized_start=1750
-  _globals['_FILESTEP']._serialized_end=1851
+  _globals['_FILESTEP']._serialized_start=1798
+  _globals['_FILESTEP']._serialized_end=1899
   _globals['_IMPORTREQUEST']._serialized_start=72
   _globals['_IMPORTREQUEST']._serialized_end=155
   _globals['_IMPORTHEADER']._serialized_start=157
   _globals['_IMPORTHEADER']._serialized_end=254
   _globals['_IMPORTSETTINGS']._serialized_start=257
-  _globals['_IMPORTSETTINGS']._serialized_end=875
-  _globals['_FILEPROGRESS']._serialized_start=877
-  _globals['_FILEPROGRESS']._serialized_end=981
-  _globals['_RECORDCLUSTERDONE']._serialized_start=983
-  _globals['_RECORDCLUSTERDONE']._serialized_end=1033
-  _globals['_IMPORTKEYCONFLICT']._serialized_start=1035
-  _globals['_IMPORTKEYCONFLICT']._serialized_end=1145
-  _globals['_IMPORTSKIPPEDRECORD']._serialized_start=1147
-  _globals['_IMPORTSKIPPEDRECORD']._serialized_end=1231
-  _globals['_IMPORTRESPONSE']._serialized_start=1234
-  _globals['_IMPORTRESPONSE']._serialized_end=1520
-  _globals['_EXPORTREQUEST']._serialized_start=1522
-  _globals['_EXPORTREQUEST']._serialized_end=1570
-  _globals['_EXPORTRESPONSE']._serialized_start=1573
-  _globals['_EXPORTRESPONSE']._serialized_end=1748
-  _globals['_ORIENTDBFILES']._serialized_start=1854
-  _globals['_ORIENTDBFILES']._serialized_end=2024
+  _globals['_IMPORTSETTINGS']._serialized_end=923
+  _globals['_FILEPROGRESS']._serialized_start=925
+  _globals['_FILEPROGRESS']._serialized_end=1029
+  _globals['_RECORDCLUSTERDONE']._serialized_start=1031
+  _globals['_RECORDCLUSTERDONE']._serialized_end=1081
+  _globals['_IMPORTKEYCONFLICT']._serialized_start=1083
+  _globals['_IMPORTKEYCONFLICT']._serialized_end=1193
+  _globals['_IMPORTSKIPPEDRECORD']._serialized_start=1195
+  _globals['_IMPORTSKIPPEDRECORD']._serialized_end=1279
+  _globals['_IMPORTRESPONSE']._serialized_start=1282
+  _globals['_IMPORTRESPONSE']._serialized_end=1568
+  _globals['_EXPORTREQUEST']._serialized_start=1570
+  _globals['_EXPORTREQUEST']._serialized_end=1618
+  _globals['_EXPORTRESPONSE']._serialized_start=1621
+  _globals['_EXPORTRESPONSE']._serialized_end=1796
+  _globals['_ORIENTDBFILES']._serialized_start=1902
+  _globals['_ORIENTDBFILES']._serialized_end=2072
 # @@protoc_insertion_point(module_scope)

@@ -122,6 +122,8 @@ class ImportSettings(_message.Message):
     DISCARD_UNFINISHED_FIELD_NUMBER: _builtins.int
     TIME_ZONE_FIELD_NUMBER: _builtins.int
     ALLOW_UNKNOWN_VERSION_FIELD_NUMBER: _builtins.int
+    EXACT_INCLUDES_FIELD_NUMBER: _builtins.int
+    EXACT_EXCLUDES_FIELD_NUMBER: _builtins.int
     merge: _builtins.bool
     preserve_cluster_ids: _builtins.bool
     preserve_rids: _builtins.bool
@@ -138,12 +140,18 @@ class ImportSettings(_message.Message):
     """Defaults to UTC."""
     allow_unknown_version: _builtins.bool
     """Import the file even if Quiesce does not know its format version."""
+    exact_includes: _builtins.bool
+    """`include_classes` does not apply to subclasses, like OrientDB's option -includeClass."""
+    exact_excludes: _builtins.bool
+    """`exclude_classes` does not apply to subclasses, like OrientDB's option -excludeClass."""
     @_builtins.property
     def include_classes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The classes to import. If empty, all classes."""
+        """The classes to import, with their subclasses. If empty, all classes."""
 
     @_builtins.property
-    def exclude_classes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def exclude_classes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The classes to skip, with their subclasses, even if `include_classes` selects them."""
+
     @_builtins.property
     def include_clusters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -168,10 +176,12 @@ class ImportSettings(_message.Message):
         discard_unfinished: _builtins.bool = ...,
         time_zone: _builtins.str = ...,
         allow_unknown_version: _builtins.bool = ...,
+        exact_includes: _builtins.bool = ...,
+        exact_excludes: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_delete_rid_mapping", b"_delete_rid_mapping", "_include_indexes", b"_include_indexes", "_include_manual_indexes", b"_include_manual_indexes", "_include_records", b"_include_records", "_migrate_links", b"_migrate_links", "_preserve_cluster_ids", b"_preserve_cluster_ids", "_preserve_rids", b"_preserve_rids", "delete_rid_mapping", b"delete_rid_mapping", "include_indexes", b"include_indexes", "include_manual_indexes", b"include_manual_indexes", "include_records", b"include_records", "migrate_links", b"migrate_links", "preserve_cluster_ids", b"preserve_cluster_ids", "preserve_rids", b"preserve_rids"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_delete_rid_mapping", b"_delete_rid_mapping", "_include_indexes", b"_include_indexes", "_include_manual_indexes", b"_include_manual_indexes", "_include_records", b"_include_records", "_migrate_links", b"_migrate_links", "_preserve_cluster_ids", b"_preserve_cluster_ids", "_preserve_rids", b"_preserve_rids", "allow_unknown_version", b"allow_unknown_version", "delete_rid_mapping", b"delete_rid_mapping", "discard_unfinished", b"discard_unfinished", "dry_run", b"dry_run", "exclude_classes", b"exclude_classes", "exclude_clusters", b"exclude_clusters", "include_classes", b"include_classes", "include_clusters", b"include_clusters", "include_indexes", b"include_indexes", "include_manual_indexes", b"include_manual_indexes", "include_records", b"include_records", "merge", b"merge", "migrate_links", b"migrate_links", "on_error", b"on_error", "preserve_cluster_ids", b"preserve_cluster_ids", "preserve_rids", b"preserve_rids", "time_zone", b"time_zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_delete_rid_mapping", b"_delete_rid_mapping", "_include_indexes", b"_include_indexes", "_include_manual_indexes", b"_include_manual_indexes", "_include_records", b"_include_records", "_migrate_links", b"_migrate_links", "_preserve_cluster_ids", b"_preserve_cluster_ids", "_preserve_rids", b"_preserve_rids", "allow_unknown_version", b"allow_unknown_version", "delete_rid_mapping", b"delete_rid_mapping", "discard_unfinished", b"discard_unfinished", "dry_run", b"dry_run", "exact_excludes", b"exact_excludes", "exact_includes", b"exact_includes", "exclude_classes", b"exclude_classes", "exclude_clusters", b"exclude_clusters", "include_classes", b"include_classes", "include_clusters", b"include_clusters", "include_indexes", b"include_indexes", "include_manual_indexes", b"include_manual_indexes", "include_records", b"include_records", "merge", b"merge", "migrate_links", b"migrate_links", "on_error", b"on_error", "preserve_cluster_ids", b"preserve_cluster_ids", "preserve_rids", b"preserve_rids", "time_zone", b"time_zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__delete_rid_mapping: _TypeAlias = _typing.Literal["delete_rid_mapping"]  # noqa: Y015
     _WhichOneofArgType__delete_rid_mapping: _TypeAlias = _typing.Literal["_delete_rid_mapping", b"_delete_rid_mapping"]  # noqa: Y015

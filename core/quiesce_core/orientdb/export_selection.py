@@ -27,7 +27,7 @@ from quiesce.v1.databases_pb2 import (
     PropertyDefinition,
     RecordCluster,
 )
-from quiesce_core.orientdb.options import EngineVersion, ExportOptions, is_class_selected, is_cluster_selected
+from quiesce_core.orientdb.options import EngineVersion, ExportOptions, build_class_filter, is_cluster_selected
 from quiesce_core.records.lossless_json import quote_json_string
 
 # The classes for users, roles and rights. Without their records, no user can log in after an import into OrientDB.
@@ -78,25 +78,29 @@ def select_for_export(schema: Schema, options: ExportOptions) -> ExportSelection
 
 def _select_classes_with_records(schema: Schema, options: ExportOptions) -> set[str]:
     """Return the lower-case names of the classes whose records are exported."""
-    names = {name for name in schema.classes if is_class_selected(name, options)}
+    class_filter = build_class_filter(options)
+    names = class_filter.select_classes(schema)
     if options.security is False:
         # Omit the security classes, unless another class depends on them.
         return names & _collect_class_dependencies(schema.classes.keys() - SECURITY_CLASSES, schema)
-    return names | (SECURITY_CLASSES & schema.classes.keys())
+    # A user who excludes a security class does so to keep the password hashes out of the file.
+    security_names = (schema.classes.keys() & SECURITY_CLASSES) - class_filter.list_excluded_classes(schema)
+    return names | security_names
 
 
 def _exports_records(cluster: RecordCluster, schema: Schema, filled_classes: set[str], options: ExportOptions) -> bool:
     """Return whether the export includes the records of a record cluster."""
     owner = to_lower_case(schema.owners[cluster.id].name) if cluster.id in schema.owners else None
-    # The filters never exclude records that OrientDB's importer needs.
-    if to_lower_case(cluster.name) in ENGINE_CLUSTERS or (owner in SECURITY_CLASSES and options.security is not False):
+    # The filters for record clusters never exclude records that OrientDB's importer needs.
+    if to_lower_case(cluster.name) in ENGINE_CLUSTERS:
         return True
-    return (owner is None or owner in filled_classes) and is_cluster_selected(cluster.id, schema, options)
+    if owner in SECURITY_CLASSES and options.security is not False:
+        return owner in filled_classes
+    return is_cluster_selected(cluster.id, schema, filled_classes, options)
 
 
 def _check_filter_names(schema: Schema, options: ExportOptions) -> None:
-    for name in sorted((options.include_classes or frozenset()) | options.exclude_classes):
-        schema.get_class(name)
+    build_class_filter(options).check_names(schema)
     cluster_names = {to_lower_case(cluster.name) for cluster in schema.definition.clusters}
     for name in sorted((options.include_clusters or frozenset()) | options.exclude_clusters):
         if name not in cluster_names:

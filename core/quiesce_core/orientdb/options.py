@@ -5,7 +5,7 @@ console, the command line and the coordinator all share one definition.
 """
 
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from dataclasses import dataclass, field, fields, replace
 from enum import StrEnum
 from typing import Any, Final
@@ -13,6 +13,7 @@ from typing import Any, Final
 from quiesce.errors import InvalidOption
 from quiesce.records.schema import Schema
 from quiesce.unicode import to_lower_case
+from quiesce_core.orientdb.class_filter import ClassFilter
 
 _BOOLEANS = {"true": True, "false": False}
 
@@ -60,6 +61,8 @@ class OptionSpec:
     implies: Mapping[str, Any]
     # Only `--help-all` lists the flag.
     advanced: bool
+    # If the option means something else in OrientDB's syntax: the field that this syntax sets, and the flag clears.
+    syntax_marker: str
 
 
 _BETWEEN_WORDS: Final = re.compile(r"(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
@@ -75,6 +78,7 @@ def declare_option(
     metavar: str = "BOOL",
     implies: Mapping[str, Any] | None = None,
     advanced: bool = False,
+    syntax_marker: str = "",
 ) -> Any:
     """Declare a dataclass field that users can set. See `OptionSpec` for the arguments.
 
@@ -88,6 +92,7 @@ def declare_option(
         metavar=metavar,
         implies=implies or {},
         advanced=advanced,
+        syntax_marker=syntax_marker,
     )
     return field(default=default, metadata={"option": spec})
 
@@ -155,6 +160,8 @@ def parse_options[OptionsT](
                 raise InvalidOption(option=option_text, detail=error) from error
             if changes[field_name]:
                 changes |= spec.implies
+            if spec.syntax_marker:
+                changes[spec.syntax_marker] = True
         elif reason := ineffective.get(lower_name) or ineffective.get(f"{lower_name}={to_lower_case(value)}"):
             without_effect.append(f"-{name}: {reason}")
         else:
@@ -198,11 +205,20 @@ class ImportOptions:
     )
     # None: all classes.
     include_classes: frozenset[str] | None = declare_name_list_option(
-        None, "includeClass", "Import only records of this class. Can be repeated."
+        None,
+        "includeClass",
+        "Import only records of this class and its subclasses. Can be repeated.",
+        syntax_marker="exact_includes",
     )
     exclude_classes: frozenset[str] = declare_name_list_option(
-        frozenset(), "excludeClass", "Skip the records of this class. Can be repeated."
+        frozenset(),
+        "excludeClass",
+        "Skip the records of this class and its subclasses. Can be repeated.",
+        syntax_marker="exact_excludes",
     )
+    # Whether these two lists leave out subclasses, as they do if they are given in OrientDB's syntax.
+    exact_includes: bool = False
+    exact_excludes: bool = False
     include_clusters: frozenset[str] | None = declare_name_list_option(
         None, "includeCluster", "Import only this record cluster. Can be repeated."
     )
@@ -342,11 +358,21 @@ class ExportOptions:
     manual_indexes: bool = declare_option(True, "includeManualIndexes")
     # None: all classes. As in OrientDB, an include filter turns on the export of records.
     include_classes: frozenset[str] | None = declare_name_list_option(
-        None, "includeClass", "Export only records of this class. Can be repeated.", implies=_IMPLIES_RECORDS
+        None,
+        "includeClass",
+        "Export only records of this class and its subclasses. Can be repeated.",
+        implies=_IMPLIES_RECORDS,
+        syntax_marker="exact_includes",
     )
     exclude_classes: frozenset[str] = declare_name_list_option(
-        frozenset(), "excludeClass", "Skip the records of this class. Can be repeated."
+        frozenset(),
+        "excludeClass",
+        "Skip the records of this class and its subclasses. Can be repeated.",
+        syntax_marker="exact_excludes",
     )
+    # Whether these two lists leave out subclasses, as they do if they are given in OrientDB's syntax.
+    exact_includes: bool = False
+    exact_excludes: bool = False
     include_clusters: frozenset[str] | None = declare_name_list_option(
         None, "includeCluster", "Export only this record cluster. Can be repeated.", implies=_IMPLIES_RECORDS
     )
@@ -416,19 +442,21 @@ def parse_export_options(text: str, options: ExportOptions | None = None) -> Exp
     )
 
 
-def is_class_selected(name: str, options: ExportOptions | ImportOptions) -> bool:
-    """Return whether the filters of an export or an import select a class."""
-    return _passes_filters(name, options.include_classes, options.exclude_classes)
+def build_class_filter(options: ExportOptions | ImportOptions) -> ClassFilter:
+    """Return the selection of classes that the options of an export or an import describe."""
+    return ClassFilter(options.include_classes, options.exclude_classes, options.exact_includes, options.exact_excludes)
 
 
-def is_cluster_selected(cluster_id: int, schema: Schema, options: ExportOptions | ImportOptions) -> bool:
-    """Return whether the filters select both a record cluster and the class that owns it."""
+def is_cluster_selected(
+    cluster_id: int, schema: Schema, classes: Container[str], options: ExportOptions | ImportOptions
+) -> bool:
+    """Return whether the filters select a record cluster, and its class is one of `classes` (in lower case)."""
     if not _passes_filters(schema.clusters[cluster_id].name, options.include_clusters, options.exclude_clusters):
         return False
     owner = schema.owners.get(cluster_id)
     if owner is None:
         return options.include_classes is None
-    return is_class_selected(owner.name, options)
+    return to_lower_case(owner.name) in classes
 
 
 def _passes_filters(name: str, included: frozenset[str] | None, excluded: frozenset[str]) -> bool:

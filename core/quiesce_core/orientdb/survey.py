@@ -19,7 +19,7 @@ from quiesce.unicode import to_lower_case
 from quiesce.v1.databases_pb2 import ClassDefinition, Database, RecordCluster
 from quiesce_core._native import KnownRecords
 from quiesce_core.orientdb.json_text import escape_double_quotes_in_regexp, replace_double_quotes_in_default
-from quiesce_core.orientdb.options import ImportOptions, is_class_selected, is_cluster_selected
+from quiesce_core.orientdb.options import ImportOptions, build_class_filter, is_cluster_selected
 from quiesce_core.orientdb.reader import ExportReader, ExportSection, MalformedHandler
 from quiesce_core.orientdb.record_ids import FIRST_NEW_CLUSTER, DuplicateRecord, RidSet, TemporaryRidAllocator
 from quiesce_core.orientdb.record_text import ExportedRecord, RecordParseError
@@ -396,14 +396,18 @@ def select_for_import(survey: ExportSurvey, options: ImportOptions) -> None:
     Raises:
         InvalidRequest: an include filter refers to a class or record cluster that is not in the file.
     """
-    _check_names_exist(options.include_classes, (definition.name for definition in survey.classes), "class")
+    # In a merge, only the database may know the superclasses of the file's classes.
+    hierarchy = Schema(Database(classes=[*survey.classes, *survey.record_classes]))
+    lineages = (hierarchy.list_class_and_superclasses(definition.name) for definition in survey.classes)
+    _check_names_exist(options.include_classes, (member.name for lineage in lineages for member in lineage), "class")
     _check_names_exist(options.include_clusters, (record_cluster.name for record_cluster in survey.clusters), "cluster")
     schema = survey.build_schema()
-    classes = {definition.name for definition in survey.classes if is_class_selected(definition.name, options)}
+    selected_names = build_class_filter(options).select_classes(hierarchy)
+    classes = {definition.name for definition in survey.classes if to_lower_case(definition.name) in selected_names}
     excluded_clusters = {
         cluster_id
         for cluster_id in survey.counts
-        if not (options.include_records and is_cluster_selected(cluster_id, schema, options))
+        if not (options.include_records and is_cluster_selected(cluster_id, schema, selected_names, options))
     }
     _exclude_cluster_records(survey, schema, excluded_clusters)
 

@@ -20,6 +20,7 @@ from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse, Record
 from quiesce.v1.recovery_target_pb2 import RestorePoint
 from quiesce_core.recovery.fields import FieldDifference, add_field_changes, compare_fields
 from quiesce_core.recovery.periods import NamedState, check_period, locate_name, resolve_period
+from quiesce_core.recovery.schema.subclasses import SubclassHistory
 from quiesce_core.recovery.versions import RecordReplay, is_link_change
 from quiesce_core.repository.archive.archive import Archive, list_archived_timelines
 from quiesce_core.repository.archive.history import (
@@ -162,6 +163,7 @@ def _add_statements(
         database=request.database,
         user=request.user,
         class_name=request.class_name,
+        list_subclasses=SubclassHistory(history, request.class_name).list_names if request.class_name else None,
         period=period,
         min_records=request.min_records,
     )

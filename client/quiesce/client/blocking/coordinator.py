@@ -854,7 +854,7 @@ class SnapshotRecords(base.SnapshotRecordsBase):
                 of a snapshot.
             until: include only changes up to this time or name.
             user: include only changes made by this user.
-            class_name: include only statements that changed records of this class.
+            class_name: include only statements that changed records of this class or its subclasses.
             min_records: include only statements that changed at least this many records.
             limit: the maximum number of results (default: 20). The result's `more` field is true if older ones exist.
             repository: the name of the repository in the coordinator's configuration.

@@ -25,6 +25,7 @@ from quiesce.records.changes import (
     get_statement_hour_ms,
 )
 from quiesce.text import format_time
+from quiesce.unicode import to_lower_case
 from quiesce.v1.changes_pb2 import Change, ClusterChange
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive, select_changes
@@ -180,6 +181,8 @@ class StatementFilter:
     class_name: str = ""
     period: HistoryPeriod = field(default_factory=HistoryPeriod)
     min_records: int = 0
+    # Returns the lower-case names of the subclasses that `class_name` had at the time of a statement.
+    list_subclasses: Callable[[ArchivedStatement], frozenset[str]] | None = None
 
     def matches(self, statement: ArchivedStatement) -> bool:
         """Return whether a statement matches all criteria except database and user, which the caller checks."""
@@ -187,8 +190,14 @@ class StatementFilter:
             statement.records >= self.min_records
             and not self.period.begins_after(statement.end, statement.last_ms)
             and not self.period.ends_before(statement.begin, statement.first_ms)
-            and (not self.class_name or self.class_name.lower() in map(str.lower, statement.classes))
+            and (not self.class_name or self._changes_class(statement))
         )
+
+    def _changes_class(self, statement: ArchivedStatement) -> bool:
+        changed = set(map(to_lower_case, statement.classes))
+        if to_lower_case(self.class_name) in changed:
+            return True
+        return bool(changed and self.list_subclasses and changed & self.list_subclasses(statement))
 
 
 class _ScannedFile(NamedTuple):

@@ -22,6 +22,8 @@ OTHERWISE = ImportOptions(
     delete_rid_mapping=False,
     include_classes=frozenset({"A", "B c"}),
     exclude_classes=frozenset({"--merge"}),
+    exact_includes=True,
+    exact_excludes=True,
     include_clusters=frozenset({"a"}),
     exclude_clusters=frozenset({"b"}),
     include_records=False,
@@ -52,9 +54,8 @@ def test_invalid_setting_is_refused() -> None:
 
 
 def test_a_coordinator_accepts_every_option_of_an_import() -> None:
-    assert set(ImportSettings.DESCRIPTOR.fields_by_name) == {
-        name for name, _, _ in list_declared_options(ImportOptions)
-    }
+    declared = {name: option.syntax_marker for name, _, option in list_declared_options(ImportOptions)}
+    assert set(ImportSettings.DESCRIPTOR.fields_by_name) == {*declared, *filter(None, declared.values())}
 
 
 def test_the_bytes_of_all_transfers_are_bounded(tmp_path: Path) -> None:

@@ -10,6 +10,7 @@ from dev.harness.paths import EXAMPLES, ROOT
 from quiesce.errors import UnknownClass, UnknownRecordCluster
 from quiesce.records import RID, LinkBag, LinkList, LinkSet, decode_document
 from quiesce.v1.databases_pb2 import PreserveSection, SchemaChange
+from quiesce_cli.terminal.commands.data.export import build_export_options
 from quiesce_core.orientdb import (
     ExportOptions,
     ExportReport,
@@ -83,6 +84,32 @@ async def test_filters_select_classes_and_records(
     assert ids == list(range(len(ids)))
     named = {one["id"] for one in document["clusters"] if not one["name"].startswith("gap_")}
     assert named >= {one for each in document["schema"]["classes"] for one in each["cluster-ids"]}
+
+
+@pytest.mark.parametrize(
+    ("flags", "has_dog"),
+    [
+        ({"exclude_classes": ("animal",)}, False),
+        ({"include_classes": ("Animal",)}, True),
+        ({"options": "-includeClass=Animal"}, False),
+        ({"options": "-includeClass=City", "include_classes": ("Animal",)}, True),
+        ({"options": "-excludeClass=Animal", "include_classes": ("Animal",)}, True),
+    ],
+)
+async def test_only_orientdb_syntax_leaves_out_subclasses(
+    cluster: InProcessCluster, tmp_path: Path, flags: dict[str, Any], has_dog: bool
+) -> None:
+    document, _ = await export_and_parse(cluster, tmp_path, build_export_options(**flags))
+    assert ("#7:1" in list_rids(document)) == has_dog
+
+
+async def test_excluded_security_classes_are_not_exported(tmp_path: Path) -> None:
+    cluster = InProcessCluster()
+    await import_database(cluster.async_client, EXAMPLES / "orient-3.2-template.json", "shop")
+    document, _ = await export_and_parse(
+        cluster, tmp_path, build_export_options(exclude_classes=("OIdentity",)), "shop"
+    )
+    assert {"OUser", "ORole"}.isdisjoint(record.get("@class") for record in document["records"])
 
 
 async def test_unknown_filter_names_are_rejected(cluster: InProcessCluster, tmp_path: Path) -> None:

@@ -100,3 +100,24 @@ def test_summary_in_a_job_has_no_field_names(site: ArchivedSite) -> None:
     statement.add_earlier_change(change, timeline_index=0)
     assert "diagnosis" in describe_newest(site)
     assert "diagnosis" not in str(summarize_statement(statement))
+
+
+def test_class_filter_includes_the_subclasses_of_that_time(site: ArchivedSite) -> None:
+    site.sql("CREATE CLASS Child EXTENDS P", "CREATE CLASS Other")
+    expected = [site.run("INSERT INTO Child SET n = 3")]
+    site.sql("INSERT INTO Other SET n = 4")
+    site.flush()
+    site.back_up()
+    expected.append(site.run("UPDATE Child SET n = 5"))
+    site.sql("CREATE CLASS Grandchild EXTENDS Child")
+    expected += [site.run("INSERT INTO Grandchild SET n = 6"), site.run("DROP CLASS Grandchild UNSAFE")]
+    site.sql("CREATE CLASS Grandchild", "INSERT INTO Grandchild SET n = 7")
+    site.flush()
+    site.sql("CREATE CLASS Late EXTENDS P")
+    site.flush(gap="lost")
+    expected.append(site.run("INSERT INTO Late SET n = 8"))
+    site.flush()
+    site.back_up()
+
+    # The oldest statement is the fixture's INSERT into P itself.
+    assert [statement.id for statement in site.history(class_name="p").statements[:-1]] == expected[::-1]

@@ -3,6 +3,7 @@
 import json
 import sys
 from pathlib import Path
+from typing import Any
 
 import duckdb
 import pytest
@@ -10,6 +11,7 @@ import pytest
 from quiesce.errors import ExitCode, QuiesceError, UnknownClass
 from quiesce_cli.parquet import datasets, files
 from quiesce_cli.terminal.main import run
+from quiesce_core.orientdb.class_filter import ClassFilter
 from tests.support.core.parquet_exports import ScannedDatabase, read_rows
 from tests.support.repository.points import build_point
 
@@ -63,13 +65,16 @@ def test_selection_of_classes_and_missing_records(tmp_path: Path) -> None:
     database.add_cluster([b"{}"])
     database.definition.clusters[database.add_cluster([b"{}"])].importing = True
 
-    def count_records(**options: list[str]) -> dict[str | None, int]:
-        return {dataset.class_name: dataset.records for dataset in database.export(tmp_path, **options).datasets}
+    def count_records(**options: Any) -> dict[str | None, int]:
+        manifest = database.export(tmp_path, classes=ClassFilter(**options))
+        return {dataset.class_name: dataset.records for dataset in manifest.datasets}
 
-    assert count_records(exclude_classes=["a"]) == {"B": 1, None: 1}
-    assert count_records(include_classes=["a"]) == {"A": 1}
+    assert count_records(excluded=["a"]) == {None: 1}
+    assert count_records(excluded=["a"], exact_excludes=True) == {"B": 1, None: 1}
+    assert count_records(included=["a"]) == {"A": 1, "B": 1}
+    assert count_records(included=["a"], excluded=["b"]) == {"A": 1}
     with pytest.raises(UnknownClass):
-        count_records(include_classes=["C"])
+        count_records(included=["C"])
     assert sorted(path.name for path in tmp_path.iterdir()) == ["A", "_manifest.json"]
     del database.records[0]
     with pytest.raises(QuiesceError, match="2 records were exported, but 3 were expected"):

@@ -255,8 +255,10 @@ async def test_an_included_class_brings_its_super_classes_without_records(tmp_pa
     assert found == ([(15, 1)], ["A", "B"], ["internal", "a", "b"], 1)
 
 
-async def test_included_super_class_brings_no_subclasses(tmp_path: Path) -> None:
+async def test_included_super_class_brings_its_subclasses(tmp_path: Path) -> None:
     found = await import_with_options(tmp_path, include_classes=frozenset({"A"}))
+    assert found == ([(14, 0), (15, 1)], ["A", "B"], ["internal", "a", "b"], 0)
+    found = await import_with_options(tmp_path, include_classes=frozenset({"A"}), exact_includes=True)
     assert found == ([(14, 0)], ["A"], ["internal", "a"], 1)
 
 
@@ -264,7 +266,18 @@ async def test_excluded_class_is_not_imported(tmp_path: Path) -> None:
     found = await import_with_options(tmp_path, exclude_classes=frozenset({"B"}))
     assert found == ([(14, 0)], ["A"], ["internal", "a"], 1)
     found = await import_with_options(tmp_path, exclude_classes=frozenset({"A"}))
+    assert found == ([], [], ["internal"], 0)
+    found = await import_with_options(tmp_path, exclude_classes=frozenset({"A"}), exact_excludes=True)
     assert found == ([(15, 1)], ["A", "B"], ["internal", "a", "b"], 1)
+
+
+@pytest.mark.parametrize(("option", "records"), [("exclude_classes", 0), ("include_classes", 1)])
+async def test_merge_knows_subclasses_from_the_database(tmp_path: Path, option: str, records: int) -> None:
+    client = InProcessCluster().async_client
+    await import_database(client, write_export(tmp_path / "schema.json"), "x")
+    path = write_export(tmp_path / "records.json", build_record_json(15, 0, **{"@class": "B"}), sections=())
+    report = await import_database(client, path, "x", ImportOptions(merge=True, **{option: frozenset({"A"})}))
+    assert report.records == records
 
 
 async def test_cluster_filters_select_records(tmp_path: Path) -> None:

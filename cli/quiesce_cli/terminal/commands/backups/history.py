@@ -64,7 +64,9 @@ NAME_OR_PAST_TIME = ParsedValue("name|time", _parse_name_or_time)
     help="Only show changes made up to this name or time.",
 )
 @click.option("--user", metavar="NAME", help="Only show changes made by this user.")
-@click.option("--class", "class_name", metavar="NAME", help="Only show statements that changed this class.")
+@click.option(
+    "--class", "class_name", metavar="NAME", help="Only show statements that changed this class or its subclasses."
+)
 @click.option("--min-records", type=COUNT, metavar="N", help="Only show statements that changed at least N records.")
 @click.option("--record", type=RECORD_ID, help="Show the version history of this record, for example '#12:5'.")
 @click.option(

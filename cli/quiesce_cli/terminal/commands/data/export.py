@@ -37,7 +37,7 @@ from quiesce_core.orientdb import (
     export_database,
     parse_export_options,
 )
-from quiesce_core.orientdb.options import SECTIONS, parse_name_list
+from quiesce_core.orientdb.options import SECTIONS, build_class_filter, parse_name_list
 from quiesce_core.records.scans import ExportClient, PointExportClient
 
 _SECTIONS = tuple(name.replace("_", "-") for name in SECTIONS)
@@ -107,7 +107,9 @@ def run_export(
         _export_json(output, exported, file, options, gzip=not plain, overwrite=overwrite)
         return
 
-    options_without_class_filters = replace(options, include_classes=None, exclude_classes=frozenset())
+    options_without_class_filters = replace(
+        options, include_classes=None, exclude_classes=frozenset(), exact_includes=False, exact_excludes=False
+    )
     has_json_only_options = plain or options_without_class_filters != ExportOptions()
     if has_json_only_options:
         raise click.UsageError(
@@ -197,8 +199,7 @@ def _export_parquet(
                 client,
                 source.database,
                 destination,
-                include_classes=options.include_classes,
-                exclude_classes=options.exclude_classes,
+                classes=build_class_filter(options),
                 source=opened.identify() if opened else None,
                 on_progress=lambda done, total: progress.show_stage("Export", done, total, "records"),
             )
@@ -206,7 +207,7 @@ def _export_parquet(
         if opened:
             # Read only the record clusters of the exported classes from the backup.
             schema = Schema(opened.database.definition)
-            datasets = select_datasets(schema, options.include_classes, options.exclude_classes)
+            datasets = select_datasets(schema, build_class_filter(options))
             cluster_ids = {cluster_id for dataset in datasets for cluster_id in dataset.cluster_ids}
             manifest = run_coroutine(
                 export(PointExportClient(opened.database, opened.snapshot.log_position.index, cluster_ids))
