@@ -37,6 +37,7 @@ OPTIONS_BY_ARGUMENT = {
     "since": "--since",
     "source_cluster": "--source-cluster",
     "target_database": "--as",
+    "time_zone": "--time-zone",
     "until": "--until",
     "user": "--user",
     "wait": "--wait",

@@ -8,18 +8,17 @@ import json
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field
-from datetime import UTC, datetime, time, tzinfo
+from datetime import UTC
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from quiesce.errors import ExtraMissing, QuiesceError
-from quiesce.records.encoding import EPOCH, MILLISECOND
 from quiesce.records.schema import Schema
-from quiesce.sql.times import attach_time_zone
 from quiesce.v1.records_pb2 import ScanResponse
 from quiesce_cli.parquet.datasets import Dataset, PropertyColumn, plan_columns, select_datasets
 from quiesce_cli.parquet.destination import ExportDestination
 from quiesce_core._native import split_scan
 from quiesce_core.orientdb.class_filter import ClassFilter
+from quiesce_core.orientdb.dates import find_day
 from quiesce_core.records.scans import ExportClient, write_scan
 
 if TYPE_CHECKING:
@@ -149,8 +148,8 @@ class _DatasetWriter:
 
         zone = self._schema.time_zone
         if zone is not UTC:
-            find_day = functools.partial(_find_day, zone)
-            self._find_day = functools.lru_cache(_CACHED_DAYS)(find_day)  # noqa: TID251 - cheap
+            find_local_day = functools.partial(find_day, zone)
+            self._find_day = functools.lru_cache(_CACHED_DAYS)(find_local_day)  # noqa: TID251 - cheap
         self._destination.begin([report.directory for report in self._reports])
 
     def write_scan_message(self, message: bytes) -> None:
@@ -227,17 +226,3 @@ class _DatasetWriter:
             bytes=sum(report.bytes for report in self._reports),
             datasets=self._reports,
         )
-
-
-def _find_day(zone: tzinfo, time_ms: int) -> int | None:
-    """Return the date as days since 1970 if `time_ms` is the start of a day in `zone`, and otherwise None."""
-    try:
-        instant = EPOCH + time_ms * MILLISECOND
-        day = instant.astimezone(zone).date()
-        midnight = datetime.combine(day, time())
-        # If the clocks change at midnight, local midnight maps to two instants. Accept both.
-        starts = midnight.replace(tzinfo=zone), attach_time_zone(midnight, zone)
-        is_start_of_day = any(start.astimezone(UTC) == instant for start in starts)
-        return (day - EPOCH.date()).days if is_start_of_day else None
-    except OverflowError, ValueError:
-        return None

@@ -237,9 +237,11 @@ async def handle_import(request: WebRequest) -> Response:
     """POST /import/DATABASE: import an OrientDB export, optionally compressed, into an empty database.
 
     The request body is saved to a temporary file, which a thread then imports. The database is replaced only after
-    the whole file has been imported and verified, so a failed import leaves it unchanged.
+    the whole file has been imported and verified, so a failed import leaves it unchanged. The query parameter
+    `timeZone` names the time zone of the exported database.
     """
     session = request.session
+    options = ImportOptions(replace_empty=True, time_zone=request.options.get("timeZone"))
     if uses_tls(session.client.credentials):
         # Only clusters with TLS enforce rights. The nodes check this right too, but only after the whole upload.
         caller = Caller.from_user((await session.client.users.who_am_i()).proto)
@@ -258,18 +260,19 @@ async def handle_import(request: WebRequest) -> Response:
         upload.pop_all()
 
     context = contextvars.copy_context()
-    report = await slot.run_in_thread(lambda: context.run(_import_file, client, file, session.database))
-    return build_json_response(
-        {"responseText": f"Database imported correctly: {format_amount(report.records, 'records')}."}
-    )
+    report = await slot.run_in_thread(lambda: context.run(_import_file, client, file, session.database, options))
+    text = f"Database imported correctly: {format_amount(report.records, 'records')}."
+    if report.dates_not_at_midnight:
+        text += f" Found {format_amount(report.dates_not_at_midnight, 'DATE values')} with a time other than midnight."
+    return build_json_response({"responseText": text})
 
 
-def _import_file(client: AsyncClient, file: IO[bytes], database: str) -> ImportReport:
+def _import_file(client: AsyncClient, file: IO[bytes], database: str, options: ImportOptions) -> ImportReport:
     """Import a temporary file, and close it."""
     with file:
         path = Path(f"/proc/self/fd/{file.fileno()}")
         try:
-            return asyncio.run(import_database(client, path, database, ImportOptions(replace_empty=True)))
+            return asyncio.run(import_database(client, path, database, options))
         except QuiesceError as error:
             raise error.replace_in_fields(str(path), "The request body") from error
 

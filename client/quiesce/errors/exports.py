@@ -27,6 +27,17 @@ class UnknownExportVersion(QuiesceError, status=Status.INVALID_ARGUMENT):
     )
 
 
+class TimeZoneRequired(QuiesceError, status=Status.INVALID_ARGUMENT):
+    """The DATE values of an export are not midnight in UTC, so without its time zone they could shift by a day."""
+
+    template = (
+        "{file} contains DATE values that are not midnight in UTC ({count} in total, such as {example}). Among the "
+        "offsets from UTC, {offsets}. Nothing was imported. Specify the time zone of the OrientDB database, such as "
+        '`time_zone="Europe/Rome"`. If it did use UTC, specify UTC. In the console and over HTTP, the option is '
+        "named timeZone."
+    )
+
+
 class TruncatedExport(QuiesceError, status=Status.INVALID_ARGUMENT):
     template = (
         "{file} is truncated: unexpected end of file at byte {byte} in section {section}{record}. Copy the file again "

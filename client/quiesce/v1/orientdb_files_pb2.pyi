@@ -137,7 +137,9 @@ class ImportSettings(_message.Message):
     dry_run: _builtins.bool
     discard_unfinished: _builtins.bool
     time_zone: _builtins.str
-    """Defaults to UTC."""
+    """The time zone of the OrientDB database, such as "Europe/Rome". Without it, a file whose DATE values are not
+    midnight in UTC is refused with TimeZoneRequired. Exports of Quiesce do not need it.
+    """
     allow_unknown_version: _builtins.bool
     """Import the file even if Quiesce does not know its format version."""
     exact_includes: _builtins.bool

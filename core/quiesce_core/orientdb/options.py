@@ -199,9 +199,13 @@ class ImportOptions:
         parse=_parse_on_error,
         metavar="stop|skip",
     )
-    # OrientDB writes date strings in its database's time zone, which the file does not record.
-    time_zone: str = declare_option(
-        "UTC", "timeZone", "Time zone of the exported database (default: UTC).", parse=str, metavar="NAME"
+    # OrientDB's DATEs and date strings depend on its database's time zone, which the file does not record.
+    time_zone: str | None = declare_option(
+        None,
+        "timeZone",
+        "Time zone of the OrientDB database. Required if its DATE values are not midnight in UTC.",
+        parse=str,
+        metavar="NAME",
     )
     # None: all classes.
     include_classes: frozenset[str] | None = declare_name_list_option(

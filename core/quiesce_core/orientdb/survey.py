@@ -70,6 +70,8 @@ class ExportSurvey:
     undefined_classes: set[str] = field(default_factory=set)
     # For a merge: the classes of the existing database.
     target_classes: list[ClassDefinition] = field(default_factory=list)
+    # For a merge: the name of the existing database's time zone.
+    target_time_zone: str | None = None
     indexes: list[ExportedIndex] = field(default_factory=list)
     # The sections that Quiesce stores only to export them again, as JSON by section name.
     preserved: dict[str, bytes] = field(default_factory=dict)

@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import suppress
+from dataclasses import replace
 from itertools import chain, groupby
 from operator import attrgetter
 from pathlib import Path
@@ -35,6 +36,7 @@ from quiesce.errors import (
     OutcomeUnknown,
     QuiesceError,
     RecordTooLarge,
+    TimeZoneRequired,
     UnfinishedImport,
     UnknownDatabase,
 )
@@ -42,6 +44,7 @@ from quiesce.records.schema import Schema
 from quiesce.text import format_duration
 from quiesce.v1.databases_pb2 import Database, DatabaseState, SchemaChange
 from quiesce_core.orientdb.imports.check import ImportCheck, ImportFaults, ignore_malformed_record
+from quiesce_core.orientdb.imports.days import DayConverter, ImportZones, choose_time_zones
 from quiesce_core.orientdb.imports.merging import DatabaseMerge
 from quiesce_core.orientdb.imports.plan import (
     ImportPlan,
@@ -88,7 +91,7 @@ async def import_database(
             before the file is read.
         MalformedExport, TruncatedExport, UnknownExportVersion, FileUnusable, MergeConflict: raised before anything is
             created.
-        UnfitRecordInExport, DuplicateKeyInExport, ...: the import dropped everything that it had created.
+        UnfitRecordInExport, DuplicateKeyInExport, TimeZoneRequired, ...: the import dropped all that it had created.
         ImportLeftBehind: the import failed, and so did the cleanup.
         OutcomeUnknown: the connection was lost during the last step. Everything may have been imported.
         asyncio.CancelledError: check `progress.published` to see whether the import had already completed.
@@ -128,9 +131,13 @@ class _Importer:
         survey.target_classes = list(target.classes) if target is not None else []
         select_for_import(survey, options)
         await asyncio.to_thread(check_pattern_steps, self._database, list_class_patterns(survey.classes))
-        if target is not None:
-            return await self._merge_into_database(target)
-        return await self._import_into_new_database()
+        try:
+            if target is not None:
+                return await self._merge_into_database(target)
+            return await self._import_into_new_database()
+        except TimeZoneRequired:
+            # The import stopped at the first batch with such a DATE. The offsets of the whole file help the user more.
+            raise (await self._check_days("UTC")).build_error() from None
 
     # --- checks before anything is created
 
@@ -188,6 +195,28 @@ class _Importer:
             self._skipped.append(skipped)
         self._progress.on_record_skipped(skipped)
 
+    async def _check_days(self, zone_name: str, *, stop_at_misfit: bool = False) -> DayConverter:
+        """Read the file again, to count the DATEs that are not midnight in a time zone."""
+        survey = self._survey
+        days = DayConverter(survey, ImportZones(zone_name, zone_name, is_assumed=False))
+        if days.has_date_properties:
+            with survey.open_reader(ignore_malformed_record) as reader:
+                for part in reader:
+                    if isinstance(part, list):
+                        days.convert_days(survey.filter_imported_records(part))
+                    if stop_at_misfit and days.misfit_count:
+                        break
+                    await asyncio.sleep(0)
+        return days
+
+    async def _adopt_time_zone(self, zone_name: str) -> None:
+        """Prepare a merge into a database in this zone. If the file's DATEs are midnight there, no option is needed."""
+        self._survey.target_time_zone = zone_name
+        if zone_name != "UTC" and choose_time_zones(self._survey, self.options).is_assumed:
+            days = await self._check_days(zone_name, stop_at_misfit=True)
+            if days.confirms_zone:
+                self.options = replace(self.options, time_zone=zone_name)
+
     async def _check_records(
         self, plan: ImportPlan, merge: DatabaseMerge | None = None, *, skip: bool
     ) -> tuple[RecordConverter, ImportFaults]:
@@ -240,6 +269,7 @@ class _Importer:
 
     async def _merge_into_database(self, target: Database) -> ImportReport:
         """Check the file's schema and records against an existing database, and then load them into it."""
+        await self._adopt_time_zone(Schema(target).time_zone_name)
         merge = DatabaseMerge(self._survey, self.options, target)
         merge.check_definitions()
         merge.check_schema_changes()

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator
 
 from quiesce.errors import QuiesceError
-from quiesce.records.schema import TIME_ZONE_SECTION, Schema
+from quiesce.records.schema import Schema
 from quiesce.sql.writes.properties import check_default
 from quiesce.text import format_amount
 from quiesce.unicode import to_lower_case
@@ -110,12 +110,12 @@ def _describe_time_zone(plan: ImportPlan, schema: Schema) -> Iterator[str]:
         for declared in owner.properties
         if declared.type.upper() in _TIME_TYPES and owner.name != "OSchedule"
     }
-    has_zone = plan.options.time_zone != "UTC" or TIME_ZONE_SECTION in plan.survey.preserved
+    has_zone = plan.zones.source != "UTC"
     if plan.options.merge:
-        if has_zone:
+        if has_zone and plan.zones.source != plan.zones.target:
             yield "a merge does not change the time zone of the database"
     elif has_zone:
         if bounded := [name for name, declared in time_properties.items() if declared.min or declared.max]:
             yield f"MIN and MAX of {_join_names(bounded)} are interpreted in UTC, not in the database's time zone"
-    elif time_properties:
+    elif time_properties and plan.zones.is_assumed:
         yield "SQL reads and shows times in UTC. If the database used a different time zone, import it with --time-zone"

@@ -29,6 +29,7 @@ from quiesce.v1.databases_pb2 import (
     SchemaChange,
 )
 from quiesce_core.orientdb.dates import DateConverter
+from quiesce_core.orientdb.imports.days import DayConverter, ImportZones, choose_time_zones
 from quiesce_core.orientdb.json_text import minimize_json_escapes
 from quiesce_core.orientdb.links import LinkTypeAnnotator, check_and_remap_links
 from quiesce_core.orientdb.options import BUILTIN_CLUSTER_IDS, ImportOptions, OnError
@@ -62,6 +63,11 @@ class ImportPlan:
     def skips_invalid_records(self) -> bool:
         """Whether the import skips records that cannot be imported."""
         return self.options.on_error == OnError.SKIP
+
+    @property
+    def zones(self) -> ImportZones:
+        """The time zones of the file and of the database."""
+        return choose_time_zones(self.survey, self.options)
 
     def get_cluster_name(self, cluster: RecordCluster) -> str:
         """Return the name that one of the file's record clusters will have in the database."""
@@ -118,9 +124,8 @@ class ImportPlan:
             if not can_regenerate_index_json(index, schema)
         }
         sections = dict(self.survey.preserved)
-        # Without the option, keep the time zone that Quiesce records in its own exports.
-        if self.options.time_zone != "UTC":
-            sections[TIME_ZONE_SECTION] = msgspec.json.encode(self.options.time_zone)
+        if (zone_name := self.zones.source) != "UTC":
+            sections[TIME_ZONE_SECTION] = msgspec.json.encode(zone_name)
         if raw_indexes:
             sections["indexes"] = msgspec.json.encode(raw_indexes)
         if self.rid_map.is_identity:
@@ -206,7 +211,7 @@ def _remap_blob_clusters(schema_json: Any, map_cluster_id: Callable[[int], int])
 class RecordConverter:
     """Converts the file's records to the form in which they are stored.
 
-    Date strings become numbers. Links get type codes, and are translated to the new record ids.
+    Date strings become numbers, and DATEs keep their day. Links get type codes, and are translated to the new ids.
 
     Args:
         plan: the file, and the new ids of its records.
@@ -223,11 +228,19 @@ class RecordConverter:
         self.link_checker = LinkChecker(survey.is_imported, LinkWalker(types), map_rid)
         self._known_records = survey.build_known_records()
         self.link_annotator = LinkTypeAnnotator(survey.record_classes, survey.info)
-        self.dates = DateConverter(types, load_time_zone(options.time_zone), survey.info.exporter_version)
+        self.dates = DateConverter(types, load_time_zone(options.time_zone or "UTC"), survey.info.exporter_version)
+        self.days = DayConverter(survey, plan.zones)
 
     def convert(self, records: list[ExportedRecord]) -> list[ExportedRecord]:
-        """Convert a batch, dropping the records that are not imported. The records' own ids are not translated."""
+        """Convert a batch, dropping the records that are not imported. The records' own ids are not translated.
+
+        Raises:
+            TimeZoneRequired: a DATE shows that the file is not from a database in UTC, as was assumed.
+        """
         converted = self.dates.convert_dates(self.plan.survey.filter_imported_records(records))
+        converted = self.days.convert_days(converted)
+        if self.days.misfit_count and self.days.zones.is_assumed:
+            raise self.days.build_error()
         converted = self.link_annotator.add_link_types(converted)
         converted = check_and_remap_links(converted, self.link_checker, self._known_records)
         # An export escapes all non-ASCII characters, which can push a previously valid record over the size limit.

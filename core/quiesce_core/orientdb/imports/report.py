@@ -1,11 +1,13 @@
 """The progress of an import, and its final report."""
 
+from collections.abc import Iterator
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from quiesce.errors import QuiesceError
 from quiesce.text import format_amount
 from quiesce_core.orientdb.imports.check import ImportFaults, KeyConflict
+from quiesce_core.orientdb.imports.days import DayConverter
 from quiesce_core.orientdb.imports.inactive_features import describe_inactive_features
 from quiesce_core.orientdb.imports.plan import RecordConverter
 from quiesce_core.orientdb.record_ids import FIRST_NEW_CLUSTER
@@ -80,6 +82,8 @@ class ImportReport:
     dates_converted: int = 0
     # The number of date strings left as strings, because their type is unclear or they cannot be parsed.
     dates_kept: int = 0
+    # The number of DATEs that are not midnight in the time zone of the exported database.
+    dates_not_at_midnight: int = 0
     # Dry run only: the number of values that OrientDB's own importer alters or fails on, by description.
     fragile_values: dict[str, int] = field(default_factory=dict)
 
@@ -133,12 +137,13 @@ def build_import_report(database: str, converter: RecordConverter, faults: Impor
         duplicate_keys_listed=faults.conflicts,
         dates_converted=dates.converted_count,
         dates_kept=dates.unconverted_count,
+        dates_not_at_midnight=converter.days.misfit_count,
         fragile_values=dict(faults.fragile_values),
     )
 
 
 def _collect_report_notes(converter: RecordConverter) -> list[str]:
-    """Return the notes about ignored options, unsupported features, unmigrated links and date strings."""
+    """Return the notes about ignored options, unsupported features, unmigrated links and dates."""
     plan = converter.plan
     dates = converter.dates
     options = plan.options
@@ -150,11 +155,24 @@ def _collect_report_notes(converter: RecordConverter) -> list[str]:
         )
     if dates.converted_count:
         notes.append(
-            f"converted {format_amount(dates.converted_count, 'dates')} from text using time zone {options.time_zone}"
+            f"converted {format_amount(dates.converted_count, 'dates')} from text using time zone {dates.zone}"
         )
     if dates.unconverted_count:
         notes.append(
             f"left {format_amount(dates.unconverted_count, 'values')} as text despite a date format or date type: "
             f"{', '.join(dates.unconverted_paths)}"
         )
-    return notes
+    return [*notes, *_describe_days(converter.days, options.time_zone)]
+
+
+def _describe_days(days: DayConverter, requested_zone: str | None) -> Iterator[str]:
+    zones = days.zones
+    if requested_zone not in (None, zones.source):
+        yield f"the file records the time zone {zones.source}, which is used instead of {requested_zone}"
+    if days.misfit_count:
+        yield (
+            f"found {format_amount(days.misfit_count, 'DATE values')} with a time other than midnight in "
+            f"{zones.source}, such as {days.first_misfit}. OrientDB can also store noon, but check the time zone"
+        )
+    if days.moved_count:
+        yield f"moved {format_amount(days.moved_count, 'DATE values')} to the same day in time zone {zones.target}"
