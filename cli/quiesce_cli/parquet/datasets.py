@@ -12,7 +12,7 @@ from quiesce.limits import PARQUET_COLUMNS
 from quiesce.records.schema import Schema
 from quiesce.unicode import to_lower_case, to_upper_case
 from quiesce.v1.databases_pb2 import DATABASE_STATE_IMPORTING, PropertyDefinition
-from quiesce_core.orientdb.class_filter import ClassFilter
+from quiesce_core.schema.class_filter import ClassFilter
 
 RID_COLUMN = "_rid"
 VERSION_COLUMN = "_version"

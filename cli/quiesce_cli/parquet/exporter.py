@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from quiesce.errors import ExtraMissing, QuiesceError
 from quiesce.records.schema import Schema
+from quiesce.sql.times import find_day
 from quiesce.v1.records_pb2 import ScanResponse
 from quiesce_cli.parquet.datasets import Dataset, PropertyColumn, plan_columns, select_datasets
 from quiesce_cli.parquet.destination import ExportDestination
 from quiesce_core._native import split_scan
-from quiesce_core.orientdb.class_filter import ClassFilter
-from quiesce_core.orientdb.dates import find_day
 from quiesce_core.records.scans import ExportClient, write_scan
+from quiesce_core.schema.class_filter import ClassFilter
 
 if TYPE_CHECKING:
     from quiesce_cli.parquet.files import ParquetEncoder

@@ -8,10 +8,9 @@ export does not record.
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from datetime import UTC, datetime, time, timedelta, tzinfo
+from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Any
 
-from quiesce.sql.times import attach_time_zone
 from quiesce.v1.records_pb2 import RecordKind
 from quiesce_core._native import maybe_dated
 from quiesce_core.orientdb.record_text import ExportedRecord
@@ -40,20 +39,6 @@ def parse_date_ms(text: str, zone: tzinfo) -> int | None:
         timestamp = datetime(year, month, day, hour, minute, second, tzinfo=zone)
         return (timestamp - _EPOCH) // _MILLISECOND + millisecond
     except ValueError, OverflowError:
-        return None
-
-
-def find_day(zone: tzinfo, time_ms: int) -> int | None:
-    """Return the date as days since 1970 if `time_ms` is the start of a day in `zone`, and otherwise None."""
-    try:
-        instant = _EPOCH + time_ms * _MILLISECOND
-        day = instant.astimezone(zone).date()
-        midnight = datetime.combine(day, time())
-        # If the clocks change at midnight, local midnight maps to two instants. Accept both.
-        starts = midnight.replace(tzinfo=zone), attach_time_zone(midnight, zone)
-        is_start_of_day = any(start.astimezone(UTC) == instant for start in starts)
-        return (day - _EPOCH.date()).days if is_start_of_day else None
-    except OverflowError, ValueError:
         return None
 
 

@@ -13,7 +13,7 @@ from typing import Any, Final
 from quiesce.errors import InvalidOption
 from quiesce.records.schema import Schema
 from quiesce.unicode import to_lower_case
-from quiesce_core.orientdb.class_filter import ClassFilter
+from quiesce_core.schema.class_filter import ClassFilter
 
 _BOOLEANS = {"true": True, "false": False}
 

@@ -21,11 +21,10 @@ from quiesce.errors import TimeZoneRequired
 from quiesce.records.encoding import EPOCH, MILLISECOND
 from quiesce.records.schema import Schema, load_time_zone
 from quiesce.sql.expressions.conversion import to_milliseconds
-from quiesce.sql.times import attach_time_zone
+from quiesce.sql.times import attach_time_zone, find_day
 from quiesce.text import DAY_MS, HOUR_MS, MINUTE_MS
 from quiesce.unicode import to_lower_case
 from quiesce.v1.databases_pb2 import Database, PropertyDefinition
-from quiesce_core.orientdb.dates import find_day
 from quiesce_core.orientdb.options import ImportOptions
 from quiesce_core.orientdb.record_text import DOCUMENT, ExportedRecord
 from quiesce_core.orientdb.survey import ExportSurvey
@@ -192,7 +191,7 @@ class DayConverter:
                 if field or not is_plain_day:
                     new_value = self._convert_date(value, record, field or str(key), is_plain_day=is_plain_day)
             if new_value != value:
-                items[key] = msgspec.Raw(new_value)  # type: ignore[index]
+                items[key] = msgspec.Raw(new_value)  # type: ignore[call-overload, index]
                 is_changed = True
         return msgspec.json.encode(items) if is_changed else text
 

@@ -11,7 +11,7 @@ import pytest
 from quiesce.errors import ExitCode, QuiesceError, UnknownClass
 from quiesce_cli.parquet import datasets, files
 from quiesce_cli.terminal.main import run
-from quiesce_core.orientdb.class_filter import ClassFilter
+from quiesce_core.schema.class_filter import ClassFilter
 from tests.support.core.parquet_exports import ScannedDatabase, read_rows
 from tests.support.repository.points import build_point
 

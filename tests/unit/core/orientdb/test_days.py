@@ -138,7 +138,7 @@ async def test_merged_date_collides_with_the_same_day(site: Site) -> None:
 
 
 def test_command_names_the_option(site: Site, capsys: pytest.CaptureFixture[str]) -> None:
-    site.write([{"day": to_ms("2020-07-02", ROME)}])
+    site.write([{"day": to_ms("2020-07-02", ROME), "@fieldTypes": "day=t"}])
     command = ["import", str(site.path), "--database", "x", "--cluster", site.cluster.addresses]
     assert run(command) != 0
     assert "`--time-zone Europe/Rome`" in capsys.readouterr().err
