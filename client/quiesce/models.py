@@ -887,6 +887,9 @@ class NodeStatus(Model[node_pb2.NodeStatus], message=node_pb2.NodeStatus):
         repair: ``RepairStatus | None``.
         readiness: ``Readiness | None``.
         vote_delay: ``VoteDelay | None``. Unset if the node votes normally.
+        data_deleted: ``bool``. The node's data directory was deleted or moved while it was running. The node no longer
+            takes part in the cluster, and answers only stale reads, from the files that it still has open. Stopping it
+            destroys that copy of the data.
     """
 
     node_id: int
@@ -935,6 +938,7 @@ class NodeStatus(Model[node_pb2.NodeStatus], message=node_pb2.NodeStatus):
     repair: RepairStatus | None
     readiness: Readiness | None
     vote_delay: VoteDelay | None
+    data_deleted: bool
 
 
 class OpenStatement(Model[changes_pb2.OpenStatement], message=changes_pb2.OpenStatement):

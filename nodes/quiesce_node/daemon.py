@@ -89,6 +89,7 @@ from quiesce_node.membership.bootstrap import (
     confirm_identity,
     create_initial_member,
 )
+from quiesce_node.membership.deleted_directory import DeletionGuard
 from quiesce_node.membership.join import become_voter, check_join_config, is_voter, join_cluster, should_vote
 from quiesce_node.membership.members import ClusterMembers
 from quiesce_node.membership.replacement import (
@@ -490,6 +491,9 @@ class RunningNode:
             readiness=ReadinessMonitor(self._consensus, config.election_timeout / 1000),
             set_health=self._set_health,
         )
+        self._deletion = DeletionGuard(
+            data=data, consensus=self._consensus, serving_control=self._serving_control, state=self._state
+        )
         self._disk_latency = DiskLatencyMonitor(
             path=data.path,
             consensus=self._consensus,
@@ -672,6 +676,7 @@ class RunningNode:
         databases_pb2_grpc.add_DatabasesServicer_to_server(databases, clients)
         database_recovery_pb2_grpc.add_DatabaseRecoveryServicer_to_server(databases, clients)
         tokens = UserTokens(reads, self._state, self._consensus.barrier_timer, self._config.first_admin_token_hash)
+        self._tokens = tokens
         users = UsersService(calls, tokens, proposals, self._state)
         users_pb2_grpc.add_UsersServicer_to_server(users, clients)
         audit = AuditService(calls, reads, proposals)
@@ -736,11 +741,33 @@ class RunningNode:
 
         monitor.node = self
         try:
-            with report_ready_to_systemd(self._consensus.await_progress):
-                await self._run_background_tasks(stop)
+            try:
+                with report_ready_to_systemd(self._consensus.await_progress):
+                    await self._run_background_tasks(stop)
+            except Exception:
+                # Any task that uses the disk may be the first to fail when the data directory is deleted.
+                if not self._deletion.check():
+                    raise
+            if not stop.is_set() and self._deletion.check():
+                await self._serve_rescue_exports(stop)
         finally:
             monitor.node = None
             await self._shut_down()
+
+    async def _serve_rescue_exports(self, stop: asyncio.Event) -> None:
+        """Leave the cluster, and answer only stale reads until `stop` is set or the data directory is back."""
+
+        def trust_administrators(is_trusted: bool) -> None:
+            self._tokens.trusts_administrators = is_trusted
+
+        with report_ready_to_systemd(check_progress=None):
+            await self._deletion.withdraw()
+            # With a closed port, the other nodes see that this node is down, and allow its replacement.
+            await self._peer_server.stop()
+            await self._workers.stop()
+            await run_until_first_completes(
+                stop.wait(), self._deletion.wait_until_directory_returns(trust_administrators)
+            )
 
     def is_ready(self) -> bool:
         """Return whether the node is serving clients and, if it should vote, has become a voter."""
@@ -767,6 +794,7 @@ class RunningNode:
         await run_until_first_completes(
             stop.wait(),
             self._raise_on_failure(),
+            self._deletion.wait_for_deletion(),
             self._serving_control.run(),
             HeapTrimmer().run(),
             self._free_space.run(),
@@ -839,7 +867,9 @@ class RunningNode:
             self._failure.set_result(failure)
 
     def _on_fatal(self, end_process: Callable[[BaseException], None], error: BaseException) -> None:
-        """Terminate the process, unless only the store is damaged. Called from the thread that failed."""
+        """Terminate the process, unless the store is damaged or the log was deleted. Called by the failed thread."""
+        if self._deletion.check():
+            return
         if isinstance(error, DamagedStore):
             self._failure.get_loop().call_soon_threadsafe(self._on_damage, error)
         else:
@@ -855,7 +885,7 @@ class RunningNode:
 
     def _set_store_aside(self, damage: StoreDamage) -> None:
         """Mark the store as damaged and stop serving, so that `_serve_and_repair` replaces it."""
-        if self._failure.done():
+        if self._failure.done() or self._deletion.check():
             return
         # Persist the marker first, so that it survives a crash.
         try:
@@ -866,7 +896,7 @@ class RunningNode:
             self._stop_with_error(DamagedStore(path=self._data.store, detail=damage.detail))
 
     def _stop_with_error(self, error: QuiesceError) -> None:
-        if not self._failure.done():
+        if not self._failure.done() and not self._deletion.check():
             self._serving_control.stop_serving()
             self._failure.set_result(error)
 
@@ -890,6 +920,7 @@ class RunningNode:
         await self._server.stop()
         await self._forwarder.close()
         await self._peer_server.stop()
+        await self._deletion.restore_log_before_stop()
         await self._replica_monitor.check_log_before_stop(ELECTION_WAIT_S)
         await self._consensus.stop()
         self._read_executor.shutdown()

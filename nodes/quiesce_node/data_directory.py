@@ -167,6 +167,17 @@ class DataDirectory:
             with suppress(OSError):
                 os.write(self._lock_descriptor, b"")
 
+    def is_in_place(self) -> bool:
+        """Return whether the path still leads to the directory that was locked, with its identity and its store."""
+        if self._lock_descriptor is None:
+            return False
+        try:
+            is_same = os.path.samestat(os.fstat(self._lock_descriptor), (self.path / _LOCK_FILE).stat())
+        except OSError:
+            return False
+        identity_files = (self.path / IDENTITY_FILE, self.raft / IDENTITY_FILE)
+        return is_same and self.store.is_dir() and all(path.exists() for path in identity_files)
+
     def unlock(self) -> None:
         """Release the lock."""
         if self._lock_descriptor is not None:

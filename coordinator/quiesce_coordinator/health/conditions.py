@@ -69,8 +69,8 @@ class ConditionKind(StrEnum):
     # The node's data differs from the majority of replicas, or the replicas disagree and there is no majority.
     # Severity: error. Subject: node. See docs/runbooks/node-damaged.md.
     NODE_DIVERGED = "node-diverged", Topic.MEMBERS
-    # The node's store is damaged and has not been repaired yet. Severity: error. Subject: node. See
-    # docs/runbooks/node-damaged.md.
+    # The node's store is damaged and has not been repaired yet, or its data directory was deleted while it was running.
+    # Severity: error. Subject: node. See docs/runbooks/node-damaged.md.
     NODE_DAMAGED = "node-damaged", Topic.MEMBERS
     # The node repaired its store or its Raft log within the last 24 hours. Severity: warning. Subject: node. See
     # docs/runbooks/node-damaged.md.

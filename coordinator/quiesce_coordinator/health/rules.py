@@ -42,6 +42,7 @@ from quiesce_coordinator.health.state import OBSERVER, ClockOffset, HealthState,
 from quiesce_coordinator.health.store_rules import (
     build_lost_writes_condition,
     check_stores,
+    explain_deleted_data,
     explain_vote_delay,
     has_tie,
     list_diverged_nodes,
@@ -145,7 +146,8 @@ def _check_cluster(state: HealthState) -> Iterator[Condition]:
             remedy = "Log in with `quiesce users login`."
         yield Condition(Kind.CLUSTER_UNREACHABLE, "", _ERROR, summary, remedy, detail=_get_error_detail(error))
     elif not state.has_leader:
-        yield explain_vote_delay(state) or Condition(
+        explanation = explain_deleted_data(state) or explain_vote_delay(state)
+        yield explanation or Condition(
             Kind.NO_LEADER,
             "",
             _ERROR,
@@ -178,6 +180,9 @@ def _check_members(state: HealthState) -> Iterator[Condition]:
 
     for member, status in state.nodes:
         node = member.node_id
+        if isinstance(status, NodeStatus) and status.data_deleted:
+            # `check_stores` reports this case.
+            continue
         if (transfer := _find_state_transfer(state, leader, node)) is not None:
             is_sender_down = transfer.sender_id in silent_members and transfer.sender_id not in state.statuses
             yield _build_transfer_condition(transfer, is_sender_down=is_sender_down)

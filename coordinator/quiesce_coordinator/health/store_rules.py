@@ -12,6 +12,12 @@ from quiesce_coordinator.health.state import HealthState
 _RUNBOOK = "docs/runbooks/node-damaged.md"
 _REPAIR_REMEDY = f"Check its disk. If the automatic repair is stuck, fix the cause or replace the node. See {_RUNBOOK}"
 
+_DELETION_RUNBOOK = "docs/runbooks/node-lost.md#a-data-directory-was-deleted"
+_RESCUE_REMEDY = (
+    "A running node may have the last copy of the data, which is lost when it stops. First save each database with "
+    f"`quiesce export NAME --rescue`. See {_DELETION_RUNBOOK}"
+)
+
 
 def has_tie(state: HealthState) -> bool:
     """Return whether voters differ without a majority. No node can be replaced until the tie is resolved."""
@@ -35,7 +41,9 @@ def check_stores(state: HealthState) -> Iterator[Condition]:
         return
     diverged_nodes = list_diverged_nodes(state)
     for member, answer in state.nodes:
-        if isinstance(answer, NodeStatus):
+        if isinstance(answer, NodeStatus) and answer.data_deleted:
+            yield _build_deleted_condition(member.node_id, has_leader=state.has_leader)
+        elif isinstance(answer, NodeStatus):
             yield from _check_faults(answer, has_diverged=member.node_id in diverged_nodes, is_learner=member.learner)
             yield from _check_repairs(answer)
             yield from _check_scrub(answer)
@@ -88,6 +96,25 @@ def explain_vote_delay(state: HealthState) -> Condition | None:
             Kind.NO_LEADER, "", Severity.ERROR, summary, f"{remedy} See {_RUNBOOK}#a-cut-log", detail=detail
         )
     return None
+
+
+def explain_deleted_data(state: HealthState) -> Condition | None:
+    """Return the condition of a cluster without a leader, if restarting a node could destroy the last copy."""
+    if not any(status.data_deleted for status in state.statuses.values()):
+        return None
+    summary = "The cluster has no leader, and data directories were deleted. Do not stop or restart any node."
+    return Condition(Kind.NO_LEADER, "", Severity.ERROR, summary, _RESCUE_REMEDY)
+
+
+def _build_deleted_condition(node: int, *, has_leader: bool) -> Condition:
+    summary = f"The data directory of node {node} was deleted or moved, so the node has stopped storing writes."
+    if not has_leader:
+        return Condition(Kind.NODE_DAMAGED, str(node), Severity.ERROR, summary, _RESCUE_REMEDY)
+    remedy = (
+        "If the directory was moved, move it back. Otherwise, restart the node and replace it, because the other "
+        f"nodes have all data. See {_DELETION_RUNBOOK}"
+    )
+    return Condition(Kind.NODE_DAMAGED, str(node), Severity.ERROR, summary, remedy, f"quiesce nodes replace {node}")
 
 
 def _build_repairing_condition(refusal: QuiesceError) -> Condition:

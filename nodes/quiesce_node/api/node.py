@@ -135,6 +135,7 @@ class NodeService(
             repair=self.get_repair_status(),
             readiness=self.serving_control.readiness.get_status(),
             vote_delay=status.vote_delay,
+            data_deleted=self.consensus.is_withdrawn,
             state_transfers=self.consensus.list_state_transfers(),
         )
 

@@ -95,6 +95,8 @@ class UserTokens(LocalUserDirectory):
         self._tokens: dict[str, tuple[Caller, int]] = {}
         # The entries of `_tokens` that callers have used, by token. This saves a hash in each of a call's checks.
         self._presented_tokens: dict[str, tuple[Caller, int]] = {}
+        # Set while this node may have the last copy of the data, and no quorum exists that could confirm a token.
+        self.trusts_administrators = False
 
     async def authenticate(self, token: str, confirmed: bool) -> Caller:
         """Return the user that a token belongs to.
@@ -131,7 +133,7 @@ class UserTokens(LocalUserDirectory):
     def find_cached_caller(self, token: str, confirmed: bool) -> Caller | None:
         """Return the user that a token belongs to, or None if this node must first catch up with the leader."""
         if confirmed and time.monotonic() - self._barriers.confirmed_at_s > TOKEN_TRUST_S:
-            return None
+            return self._find_administrator(token) if self.trusts_administrators else None
         accounts = self._state.store.state.accounts
         if accounts is not self._cached_accounts:
             self._cached_accounts = accounts
@@ -146,6 +148,10 @@ class UserTokens(LocalUserDirectory):
             self._presented_tokens[token] = entry
         caller, expires_ms = entry
         return None if expires_ms and expires_ms <= clock_ms() else caller
+
+    def _find_administrator(self, token: str) -> Caller | None:
+        caller = self.find_cached_caller(token, confirmed=False)
+        return caller if caller is not None and RIGHT_USERS in caller.rights else None
 
 
 def _index_tokens(accounts: Mapping[str, Account]) -> dict[str, tuple[Caller, int]]:

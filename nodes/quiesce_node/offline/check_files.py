@@ -221,6 +221,10 @@ class ReadOnlyDisk(Disk):
         """Return a descriptor that discards everything written to it."""
         return os.open(os.devnull, os.O_WRONLY | os.O_APPEND)
 
+    def find_inode(self, path: Path) -> int:  # noqa: ARG002
+        """Pretend that every file exists, because `create` creates none."""
+        return 0
+
     def sync(self, descriptor: int, path: Path) -> None:
         """Do nothing."""
 

@@ -214,6 +214,8 @@ class Consensus:
         self._scrubbed_segment = 0
         self._started = False
         self._running = False
+        # The error for all proposals and barriers after `withdraw`.
+        self._withdrawal: QuiesceError | None = None
         # Whether the Raft thread is stuck in a write. Set by `DiskLatencyMonitor`.
         self.is_disk_hanging = False
         # Set by `start`.
@@ -293,6 +295,37 @@ class Consensus:
 
     async def stop(self) -> None:
         """Disconnect from the peers and stop the threads. Pending proposals fail with OutcomeUnknown."""
+        if self._running or self.is_withdrawn:
+            await self._stop_participating()
+            self._withdrawal = None
+            self._node.log.close()
+
+    async def withdraw(self, refusal: QuiesceError) -> None:
+        """Stop leading, voting and storing entries, and fail all further proposals and barriers with `refusal`.
+
+        The log stays open until `stop`, so that `restore_deleted_log` can still read it.
+        """
+        self._withdrawal = refusal
+        await self._stop_participating()
+
+    @property
+    def is_withdrawn(self) -> bool:
+        """Whether `withdraw` was called."""
+        return self._withdrawal is not None
+
+    def is_log_deleted(self) -> bool:
+        """Return whether the log was deleted or moved. Blocking. Any thread may call it."""
+        try:
+            return self._started and self._node.log.is_deleted()
+        except DiskFailed:
+            # The next write reports this error.
+            return False
+
+    async def restore_deleted_log(self) -> None:
+        """After `withdraw`, write the deleted end of the log back to its directory. Raises DiskFailed."""
+        await asyncio.to_thread(self._node.log.restore_deleted_segment)
+
+    async def _stop_participating(self) -> None:
         if not self._running:
             return
         self._running = False
@@ -305,8 +338,10 @@ class Consensus:
         self._fail_proposals(self._outcome_futures, OutcomeUnknown(detail="the node was stopped"))
         for reader in self._readers:
             if not reader.done():
-                reader.set_exception(NoLeader())
-        self._node.log.close()
+                reader.set_exception(self._build_stopped_error())
+
+    def _build_stopped_error(self) -> QuiesceError:
+        return NoLeader() if self._withdrawal is None else self._withdrawal.with_fields()
 
     @property
     def peer_handlers(self) -> PeerHandlers:
@@ -474,7 +509,7 @@ class Consensus:
         """Return the error that redirects a caller to the leader, or NoLeader if no other leader is known."""
         leader = self._get_leader_id()
         if leader in (0, self.node_id):
-            return NoLeader()
+            return self._build_stopped_error()
         return NotLeader(node_id=self.node_id, leader_address=self.peers.addresses.get(leader, "unknown"))
 
     def find_leader_address(self) -> str:
@@ -498,7 +533,7 @@ class Consensus:
             NodeOverloaded: too many readers are waiting.
         """
         if not self._running:
-            raise NoLeader
+            raise self._build_stopped_error()
         if len(self._readers) >= self._options.waiting_readers:
             raise NodeOverloaded(
                 node_id=self.node_id, detail=f"{len(self._readers)} reads are waiting", retry_ms=RETRY_SOON_MS
@@ -662,6 +697,8 @@ class Consensus:
 
         The work of one call is bounded, so a long log is verified in the course of many calls.
         """
+        if not self._running:
+            return
         segments = await self._run_on_raft_thread(self._node.log.list_segments)
         newest_count = 1 if only_last_segment else _SCRUBBED_NEWEST_SEGMENTS
         older = [] if only_last_segment else segments[:-newest_count]
@@ -698,8 +735,8 @@ class Consensus:
         if not self._started:
             return ConsensusStatus()
         status = self._node.build_status(removed=self.peers.removed)
-        if self.is_disk_hanging and status.role == NODE_ROLE_LEADER:
-            # The blocked Raft thread cannot notice a new leader. Reporting its stale role would attract clients.
+        if self.is_withdrawn or (self.is_disk_hanging and status.role == NODE_ROLE_LEADER):
+            # A blocked or stopped Raft thread cannot notice a new leader. Its stale role would attract clients.
             return replace(status, role=NODE_ROLE_FOLLOWER, leader_id=0, peers={})
         return status
 
@@ -726,7 +763,7 @@ class Consensus:
     @property
     def is_leader(self) -> bool:
         """Whether this node is the leader, as far as it knows."""
-        return self._started and self._node.status.role == NODE_ROLE_LEADER
+        return self._started and not self.is_withdrawn and self._node.status.role == NODE_ROLE_LEADER
 
     # --- between threads
 

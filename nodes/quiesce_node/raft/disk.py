@@ -66,8 +66,27 @@ class Disk:
         )
 
     def open(self, path: Path) -> int:
-        """Open an existing file for appending."""
-        return call_with_disk_errors("open", path, os.open, path, os.O_WRONLY | os.O_APPEND)
+        """Open an existing file for appending, and for `restore_deleted`."""
+        return call_with_disk_errors("open", path, os.open, path, os.O_RDWR | os.O_APPEND)
+
+    def find_inode(self, path: Path) -> int | None:
+        """Return a number that identifies the file at `path` for as long as it is open, or None if there is no file."""
+        try:
+            return path.stat().st_ino
+        except FileNotFoundError, NotADirectoryError:
+            return None
+        except OSError as error:
+            raise build_disk_error("stat", path, error) from error
+
+    def restore_deleted(self, descriptor: int, path: Path) -> None:
+        """Durably write the content of a file that is open, but was deleted, to `path`."""
+        try:
+            with os.fdopen(descriptor, "rb", closefd=False) as file:
+                file.seek(0)
+                content = file.read()
+        except OSError as error:
+            raise build_disk_error("read", path, error) from error
+        write_durably(path, content)
 
     def list(self, directory: Path, suffix: str) -> Sequence[Path]:
         """Return the files of a directory whose names end in `suffix`, sorted by name."""

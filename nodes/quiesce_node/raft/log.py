@@ -24,7 +24,7 @@ from typing import NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
-from quiesce.errors import DirectoryNotEmpty
+from quiesce.errors import DirectoryNotEmpty, DiskFailed
 from quiesce_node.raft.disk import Disk
 from quiesce_node.raft.options import SEGMENT_BYTES, SaltGenerator, generate_salt
 from quiesce_node.raft.timing import OperationTimer
@@ -394,7 +394,7 @@ class DurableLog:
         self._disk = disk
         self._segment_bytes = segment_bytes
         self._new_salt = new_salt
-        self._descriptor = disk.open(segments[-1].path)
+        self._open_segment(segments[-1].path)
         self.timer = OperationTimer()
         # Total size of all segments in bytes, without the obsolete ones.
         self.size = sum(segment.size for segment in segments)
@@ -508,9 +508,31 @@ class DurableLog:
         self._disk.sync(self._descriptor, self.active_path)
         self._disk.sync_directory(self.directory)
 
+    def is_deleted(self) -> bool:
+        """Return whether the open segment was deleted, moved or replaced. Any thread may call this.
+
+        Writes to such a file and their syncs still succeed, but the next process would not find them. The check uses
+        the path, because the link count stays above 0 if the file has another name, as it does on NFS.
+        """
+        open_file = self._open_file
+        path, inode = open_file
+        is_missing = inode is None or self._disk.find_inode(path) != inode
+        # The Raft thread may have moved on to another segment, and deleted this one on purpose.
+        return is_missing and open_file is self._open_file
+
+    def restore_deleted_segment(self) -> None:
+        """Write the open segment back to its path. The log must be closed afterwards, without another append."""
+        path, _ = self._open_file
+        self._disk.restore_deleted(self._descriptor, path)
+        self.was_repaired = True
+
     def close(self) -> None:
         """Close the file. Everything is on disk already."""
         self._disk.close(self._descriptor)
+
+    def _open_segment(self, path: Path) -> None:
+        self._descriptor = self._disk.open(path)
+        self._open_file = (path, self._disk.find_inode(path))
 
     def _write_state(self) -> None:
         self._write_record(STATE_RECORD, replace(self.state, last_index=self.last_index).encode())
@@ -521,6 +543,8 @@ class DurableLog:
         with self.timer.measure(len(data)):
             self._disk.write(self._descriptor, data, active.path)
             self._disk.sync(self._descriptor, active.path)
+            if self.is_deleted():
+                raise DiskFailed(operation="write", path=active.path, detail="the file was deleted or moved")
         self._sequence += 1
         active.size += len(data)
         active.crc = zlib.crc32(data, active.crc or 0)
@@ -535,7 +559,7 @@ class DurableLog:
         with self.timer.measure():
             segment = write_segment(self.directory, header, summary, self._disk, entries)
         self._disk.close(self._descriptor)
-        self._descriptor = self._disk.open(segment.path)
+        self._open_segment(segment.path)
         for earlier in reversed(self._segments):
             if earlier.last_index <= kept_index:
                 break

@@ -34,6 +34,7 @@ from quiesce_node.serving.gate import (
     ServingEvent,
     ServingTick,
     Stopping,
+    Withdrawn,
 )
 from quiesce_node.serving.leadership import NodeLeadership
 from quiesce_node.serving.proposals import Proposer
@@ -91,6 +92,7 @@ class ServingControl:
         # The reason why each component is blocking reads, or "" if it is not.
         self._obstacles: dict[str, str] = {}
         self._obstacles_changed = Notifier()
+        self._is_withdrawn = False
 
     async def run(self) -> None:
         """Watch the lease, advance log time and transfer leadership when necessary. Runs until cancelled."""
@@ -151,6 +153,19 @@ class ServingControl:
         if obstacle:
             self._step_gate(FellBehind(obstacle))
 
+    async def withdraw(self, reason: str) -> None:
+        """Fail health checks from now on, and admit only reads that need no leader. `run` must have ended.
+
+        A store that is known to be wrong admits no reads at all.
+        """
+        self._is_withdrawn = True
+        self.readiness.problem = reason
+        if self._obstacles.get("store") or self._node_id in self._state.store.state.diverged.named_at:
+            self._step_gate(LeaseGranted(_DIVERGED_EPOCH, _DIVERGED_REASON))
+        else:
+            self._step_gate(Withdrawn(reason))
+        await self._set_health(False)
+
     def stop_serving(self) -> None:
         """Permanently reject new reads, because the daemon is stopping."""
         self._step_gate(Stopping())
@@ -188,6 +203,8 @@ class ServingControl:
         replicas. `_drain` remembers the current cause. Only a change of cause is sent to the gate that admits reads.
         The gate also learns here whether this node is a backup replica.
         """
+        if self._is_withdrawn:
+            return
         applied = self._state.store.state
         if applied.leases.drained_node_id != self.leases.drained_node_id:
             self._wake_drain_watchers()

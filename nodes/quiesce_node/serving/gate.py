@@ -78,6 +78,13 @@ class BackupMarkReported:
 
 
 @dataclass(frozen=True, slots=True)
+class Withdrawn:
+    """This node has stopped following the log. It admits reads in any case, because it may have the last copy."""
+
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
 class Stopping:
     """The daemon is stopping. The gate never opens again."""
 
@@ -88,7 +95,15 @@ class ServingTick:
 
 
 ServingEvent = (
-    LeaseGranted | LeaseEnded | CaughtUp | FellBehind | ReadinessChanged | BackupMarkReported | Stopping | ServingTick
+    LeaseGranted
+    | LeaseEnded
+    | CaughtUp
+    | FellBehind
+    | ReadinessChanged
+    | BackupMarkReported
+    | Withdrawn
+    | Stopping
+    | ServingTick
 )
 
 
@@ -166,6 +181,8 @@ class ServingGate:
                 return self._handle_readiness_changed(problem)
             case BackupMarkReported(is_backup_replica):
                 return self._handle_backup_mark(is_backup_replica=is_backup_replica)
+            case Withdrawn(reason):
+                return self._handle_withdrawal(reason)
             case ServingTick():
                 return self._handle_tick()
 
@@ -253,6 +270,13 @@ class ServingGate:
         self.admits_reads = False
         self._enter_state(GateState.CATCHING_UP if self.epoch is None else GateState.DRAINED, reason)
         return [ServingEffect.STOP_SERVING, ServingEffect.CATCH_UP] if was_open else [ServingEffect.CATCH_UP]
+
+    def _handle_withdrawal(self, reason: str) -> list[ServingEffect]:
+        self.admits_reads = True
+        self.is_backup_replica = False
+        self._grace_deadline = None
+        self._enter_state(GateState.NOT_READY, reason)
+        return [ServingEffect.STOP_SERVING]
 
     def _handle_stopping(self) -> list[ServingEffect]:
         if self.stopping:

@@ -7,6 +7,7 @@ write-ahead log. docs/decisions/0201 lists the problems in the rocksdict binding
 import contextlib
 import re
 import resource
+import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -34,6 +35,7 @@ from rocksdict import (
     WriteOptions,
 )
 
+from quiesce.durations import LOCAL_POLL_S
 from quiesce.errors import DamagedStore, DirectoryInUse, DiskFailed, FileAccessDenied, NoSpaceOnDevice
 from quiesce.limits import CONNECTIONS, MEBIBYTE, RESERVED_FILES
 from quiesce_node.store.checkpoint import trim_linked_wal
@@ -61,6 +63,8 @@ _LEVEL_0_STOP_TABLES = 36
 # This minimum is included in RESERVED_FILES.
 _MIN_OPEN_FILES = 512
 _MAX_OPEN_FILES = 16_384
+# RocksDB opens this many tables when it starts, and each of the others when a read first needs it.
+_TABLES_OPENED_AT_START = 16
 _INFO_LOG_BYTES = 4 * MEBIBYTE
 # A table is compacted if any window of `_TOMBSTONE_WINDOW` consecutive entries contains this many tombstones. A seek
 # takes about 20 ms to skip over them.
@@ -391,6 +395,21 @@ class Engine:
             tables = list(_parse_tables(column_family.property_value("rocksdb.sstables") or ""))
             self._tables[family] = version, tables
         return tables
+
+    def open_record_tables(self, should_stop: Callable[[], bool]) -> None:
+        """Open the tables that an export needs, so that they stay readable if their directory is deleted. Blocking."""
+        if sum(len(self.list_tables(family)) for family in FAMILIES) <= _TABLES_OPENED_AT_START:
+            return
+        for family in (META, RECORDS):
+            for table in self.list_tables(family):
+                if should_stop():
+                    return
+                # The scrub reports damage. The other errors mean that another thread has closed the engine.
+                with contextlib.suppress(DamagedStore, AttributeError, KeyError):
+                    # Unlike a lookup, a scan opens the table even if a newer one contains the same key.
+                    list(self.scan(family, table.first_key, table.first_key + b"\x00"))
+                # Pause, because RocksDB holds the GIL while it waits for the disk.
+                time.sleep(LOCAL_POLL_S)
 
     def list_table_names(self) -> set[str]:
         """Return the file names of the tables of all column families. The engine must be open."""

@@ -18,6 +18,13 @@ MUTANTS = (
         changes={"self._disk.sync(self._descriptor, active.path)": "pass"},
     ),
     Mutant(
+        "deleted-log-is-acknowledged",
+        breaks="a node acknowledges entries that a restart would not find",
+        kill="pytest tests/unit/nodes/raft/test_log.py -k restart_would_not_find",
+        where="quiesce_node.raft.log:DurableLog._write_record",
+        changes={"self.is_deleted()": "False"},
+    ),
+    Mutant(
         "segments-go-without-a-new-base",
         breaks="after a crash, the first entries of the log are missing",
         kill=_SIMULATION,

@@ -260,6 +260,9 @@ class SimulatedDisk(Disk):
             raise
         file.data += data
 
+    def find_inode(self, path: Path) -> int | None:
+        return id(self.names[path]) if path in self.names else None
+
     def sync(self, descriptor: int, path: Path) -> None:
         self.operation("fdatasync", path)
         self.sync_cost()

@@ -1,6 +1,7 @@
 import contextlib
 import os
 import random
+import shutil
 import sys
 from pathlib import Path
 
@@ -9,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dev.harness.paths import ROOT
-from quiesce.errors import DamagedLog, DamagedStore, DirectoryNotEmpty
+from quiesce.errors import DamagedLog, DamagedStore, DirectoryNotEmpty, DiskFailed
 from quiesce_node.raft.disk import Disk
 from quiesce_node.raft.log import (
     INITIAL_INDEX,
@@ -63,6 +64,20 @@ def test_new_log_is_empty_after_its_base(raft):
 def test_a_log_is_not_initialised_twice(raft):
     with pytest.raises(DirectoryNotEmpty):
         initialise_log(raft, voters=[1])
+
+
+@pytest.mark.parametrize("fault", ["deleted", "moved", "replaced by a copy"])
+def test_append_fails_if_a_restart_would_not_find_it(raft, fault):
+    log = recover_log(raft).log
+    write(log, 6, 7)
+    moved = raft.rename(raft.with_name("moved"))
+    if fault == "deleted":
+        shutil.rmtree(moved)
+    elif fault == "replaced by a copy":
+        shutil.copytree(moved, raft)
+    with pytest.raises(DiskFailed, match="deleted or moved"):
+        write(log, 8, 9)
+    log.close()
 
 
 def test_appended_entries_are_recovered(raft):

@@ -153,6 +153,8 @@ def _iter_notes(statuses: Sequence[tuple[Member, NodeStatus | QuiesceError]]) ->
 
 def _describe_store_problem(status: NodeStatus) -> str:
     """Return what is wrong with a node's store or disk, as the predicate of a sentence, or an empty string."""
+    if status.data_deleted:
+        return "has lost its data directory, and may have the last copy of the data. See docs/runbooks/node-lost.md"
     if status.scrub.damage:
         return "is damaged. See docs/runbooks/node-damaged.md"
     if status.node_id in status.diverged_nodes:

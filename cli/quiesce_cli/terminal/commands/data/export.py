@@ -19,6 +19,7 @@ from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_cli.parquet.datasets import select_datasets
 from quiesce_cli.parquet.destination import ExportDestination
 from quiesce_cli.parquet.exporter import DatasetReport, ParquetManifest, export_parquet, require_pyarrow
+from quiesce_cli.rescue import choose_rescue_source
 from quiesce_cli.terminal.completion import complete_databases, complete_files
 from quiesce_cli.terminal.encodings import NAME_OR_FILE
 from quiesce_cli.terminal.options import cluster_option, find_credentials, get_long_timeout_s
@@ -68,6 +69,10 @@ _SECTIONS = tuple(name.replace("_", "-") for name in SECTIONS)
     metavar="ID",
     help="Export from this snapshot (an id, a label or `latest`) instead of the live data.",
 )
+@click.option(
+    "--rescue", is_flag=True, cls=AdvancedOption,
+    help="If the nodes' data directories were deleted, export the newest data that a running node still has open.",
+)  # fmt: skip
 @add_point_options
 @add_source_options
 @cluster_option
@@ -82,6 +87,7 @@ def run_export(
     cluster: str,
     plain: bool,
     snapshot: str | None,
+    rescue: bool,
     targets: list[RecoveryTarget],
     source: Source,
     **flag_values: Any,
@@ -93,7 +99,9 @@ def run_export(
     The export is a consistent copy of the database NAME, and does not block writes. FILE defaults to NAME.json.gz. Use
     `-` to write to standard output. For Parquet, FILE must be a directory or a bucket URL.
     """
-    exported = _ExportedDatabase(name, cluster, source.select_optional(snapshot, *targets))
+    exported = _ExportedDatabase(name, cluster, source.select_optional(snapshot, *targets), rescue)
+    if rescue and exported.past is not None:
+        raise click.UsageError("--rescue reads from a running node, so it cannot be combined with a backup.")
     options = build_export_options(**flag_values)
     if file_format == "json":
         if file.lower().endswith(".parquet"):
@@ -128,6 +136,7 @@ class _ExportedDatabase:
     database: str
     cluster: str
     past: Source | None = None
+    is_rescue: bool = False
 
     def open_point(self, output: Output, stack: ExitStack) -> OpenedPoint | None:
         if self.past is None:
@@ -138,11 +147,14 @@ class _ExportedDatabase:
             output.print_message("Warning: the snapshot is encrypted, but the export is not.", unencrypted=True)
         return opened
 
-    async def export_from_cluster[Report](self, export: Callable[[ExportClient], Awaitable[Report]]) -> Report:
+    async def export_from_cluster[Report](
+        self, output: Output, export: Callable[[ExportClient], Awaitable[Report]]
+    ) -> Report:
         async with AsyncClient(
             self.cluster, timeout=get_long_timeout_s(), follow_primary=False, **find_credentials(self.cluster)
         ) as client:
-            return await export(client.raw)
+            source = await choose_rescue_source(client, output.print_message) if self.is_rescue else client.raw
+            return await export(source)
 
 
 def _export_json(
@@ -178,7 +190,7 @@ def _export_json(
         if opened := source.open_point(output, stack):
             report = run_coroutine(export(PointExportClient(opened.database, opened.snapshot.log_position.index)))
         else:
-            report = run_coroutine(source.export_from_cluster(export))
+            report = run_coroutine(source.export_from_cluster(output, export))
     output.print_message("Export of database completed.")
     _print_export_report(output, report)
 
@@ -213,7 +225,7 @@ def _export_parquet(
                 export(PointExportClient(opened.database, opened.snapshot.log_position.index, cluster_ids))
             )
         else:
-            manifest = run_coroutine(source.export_from_cluster(export))
+            manifest = run_coroutine(source.export_from_cluster(output, export))
 
     summary = (
         f"{format_amount(manifest.records, 'records')} as of log index {manifest.index}, "
