@@ -100,6 +100,12 @@ from quiesce_node.membership.replacement import (
     serve_until_replaced,
     take_replacement_cause,
 )
+from quiesce_node.membership.sole_member import (
+    check_no_member_calls,
+    check_no_members_recorded,
+    is_sole_initial_member,
+    record_added_members,
+)
 from quiesce_node.raft import Consensus, ConsensusOptions, StateTransferChecks
 from quiesce_node.raft.disk import mark_rollback_and_exit
 from quiesce_node.raft.options import HOLD_BYTES
@@ -151,7 +157,7 @@ async def run_daemon(config: NodeConfig) -> None:
         DataDirectoryTooOld: an older version wrote the data directory; nothing was written.
         NodeBelowLevel: the cluster needs a newer version of this program.
         WrongCertificate: the certificate belongs to another node.
-        DirectoryLost: the node is a member of the cluster, but its data directory is new.
+        DirectoryLost, ClusterAlreadyExists: the node is a member of the cluster, but its data directory is new.
         RepositoryUnusable, RepositoryKeyRequired, RepositoryMissing: a new node cannot check for existing snapshots.
     """
     stop = asyncio.Event()
@@ -249,6 +255,8 @@ async def _identify_and_run_node(
     so a new one is opened.
     """
     identity = read_identity(data.path)
+    if identity is None and is_sole_initial_member(config):
+        await check_no_member_calls(config, peer_server)
     if identity is None and config.join:
         identity = await join_cluster(config, data, stop)
         if identity is None:
@@ -260,6 +268,8 @@ async def _identify_and_run_node(
             return
         server = _open_client_server(config)
     elif identity is None:
+        if is_sole_initial_member(config):
+            await check_no_members_recorded(config)
         identity = create_initial_member(config, data)
     else:
         identity = confirm_identity(config, data, identity)
@@ -810,6 +820,7 @@ class RunningNode:
             self._forward_audit_entries(),
             self._create_first_admin(),
             self._become_voter(),
+            record_added_members(self._config, self._state),
             warn_while_leaderless(
                 self._consensus,
                 describe_members=lambda: format_members(self._consensus.peers.members),

@@ -63,7 +63,7 @@ def test_a_node_is_not_restarted_if_an_operator_must_act_first() -> None:
     }
     of_data = {"DamagedLog", "DamagedStore", "DiskFailed", "DirectoryNotEmpty", "DirectoryLost", "LogRolledBack"}
     of_data |= {"DatabaseNotRestored", "DataDirectoryTooOld", "StandbyOutdated", "WritesLost"}
-    of_data |= {"FileAccessDenied", "WrongUser"}
+    of_data |= {"FileAccessDenied", "WrongUser", "ClusterAlreadyExists"}
     assert final == {"InvalidConfiguration", "NodeBelowLevel", "NodeRemoved", "UpgradeRequired", *of_data}
 
 

@@ -209,6 +209,15 @@ class DirectoryLost(QuiesceError, status=Status.FAILED_PRECONDITION, exit_code=E
     )
 
 
+class ClusterAlreadyExists(QuiesceError, status=Status.FAILED_PRECONDITION, exit_code=ExitCode.FINAL, scope=Scope.NODE):
+    template = (
+        "Node {node_id} has no data, and will not create cluster {cluster_name} again, because repository {repository} "
+        "shows that the cluster has had further members, at {member_addresses}. Start the node with its original data "
+        "directory, or start the other members and run `quiesce nodes replace {node_id}`. To create an empty cluster, "
+        "choose another cluster_name or repository."
+    )
+
+
 class LogRolledBack(QuiesceError, status=Status.DATA_LOSS, scope=Scope.NODE):
     template = (
         "Node {node_id} cannot rejoin the cluster, because it lost part of its Raft log. The log ends at entry {last}, "

@@ -112,6 +112,14 @@ class ArchiveStart(msgspec.Struct, frozen=True):
     at_ms: int
 
 
+class MembersMarker(msgspec.Struct, frozen=True):
+    """A cluster with a single initial member has gained members at these client addresses."""
+
+    addresses: list[str]
+    by: str
+    at_ms: int
+
+
 @dataclass(frozen=True, slots=True)
 class StoredMarker[Marker: msgspec.Struct]:
     """A marker with its object name and its subject, such as a snapshot id."""
@@ -327,6 +335,24 @@ def update_damaged_objects(
         store.add("damage", DamageMarker(describe_process(), now_ms, sorted(new_damaged)))
     for name, _ in old_markers:
         store.remove(name)
+
+
+def read_member_addresses(objects: ObjectStore, cluster_name: str) -> set[str]:
+    """Return the addresses of all nodes that were ever added to a cluster with a single initial member.
+
+    Raises:
+        DamagedObject: a marker cannot be read.
+    """
+    markers = MarkerStore(objects, MembersMarker, storage.MEMBERS).read_all(cluster_name)
+    return {address for marker in markers for address in marker.value.addresses}
+
+
+def add_member_addresses(objects: ObjectStore, cluster_name: str, addresses: set[str], now_ms: int) -> None:
+    """Record the addresses of added nodes. This never removes a marker, because a node may not be allowed to delete."""
+    store = MarkerStore(objects, MembersMarker, storage.MEMBERS)
+    known_addresses = {address for marker in store.read_intact(cluster_name) for address in marker.value.addresses}
+    if not addresses <= known_addresses:
+        store.add(cluster_name, MembersMarker(sorted(addresses), describe_process(), now_ms))
 
 
 def describe_process() -> str:

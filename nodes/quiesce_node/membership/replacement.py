@@ -24,6 +24,7 @@ from quiesce.durations import POLL_S, STOP_TIMEOUT_S
 from quiesce.errors import (
     AwaitingReplacement,
     AwaitingRestore,
+    ClusterAlreadyExists,
     DamagedLog,
     DamagedStore,
     DirectoryLost,
@@ -45,7 +46,7 @@ from quiesce_node.serving.calls import start_rejecting_server
 # This environment variable carries the cause across the restart. Unlike a file, it does not outlive the process, so a
 # later start tries the data again, for example after an operator has mounted the right disk.
 _CAUSE_VARIABLE = "QUIESCE_REPLACEMENT_CAUSE"
-_CAUSES = (DamagedStore, DamagedLog, LogRolledBack, WritesLost, DirectoryLost)
+_CAUSES = (DamagedStore, DamagedLog, LogRolledBack, WritesLost, DirectoryLost, ClusterAlreadyExists)
 _log = structlog.get_logger("replacement")
 
 
@@ -62,7 +63,15 @@ def adopt_successor_id(config: NodeConfig) -> NodeConfig:
 
 def can_await_replacement(config: NodeConfig, error: BaseException) -> bool:
     """Return whether the node should wait to be replaced after `error`, which requires a known peer to poll."""
-    return isinstance(error, _CAUSES) and not config.exit_if_lost and bool(_list_peer_addresses(config))
+    if not isinstance(error, _CAUSES) or config.exit_if_lost:
+        return False
+    return bool(_list_peer_addresses(_add_reported_members(config, error)))
+
+
+def _add_reported_members(config: NodeConfig, cause: QuiesceError) -> NodeConfig:
+    """Add the members that an error names, because a sole initial member has no other in its configuration."""
+    addresses = cause.fields.get("member_addresses")
+    return replace(config, join=(*config.join, *addresses.split(","))) if addresses else config
 
 
 async def is_replaced(config: NodeConfig) -> bool:
@@ -106,6 +115,7 @@ async def serve_until_replaced(config: NodeConfig, data: DataDirectory, server: 
     Raises:
         DiskFailed, NodeBelowLevel: the successor cannot be created.
     """
+    config = _add_reported_members(config, cause)
     _log.error("waiting for an operator to replace this node", cause=cause.name, error=str(cause))
     # Callers cannot be authenticated here, so they only get the name of the error, and the log indexes of any lost
     # writes. The details are in the log.

@@ -14,7 +14,7 @@ from typing import NoReturn
 import structlog
 
 from quiesce.addresses import to_internal_address
-from quiesce.durations import FAST_POLL_S, SLOW_POLL_S, WARNING_INTERVAL_S, choose_pause_s
+from quiesce.durations import FAST_POLL_S, POLL_S, SLOW_POLL_S, WARNING_INTERVAL_S, choose_pause_s
 from quiesce.errors import NodeRemoved, QuiesceError
 from quiesce.internal.v1.peer_pb2 import PeerHello, RaftBatch, ReplicaReport
 from quiesce.limits import MEBIBYTE, PEER_DOWN_S
@@ -155,7 +155,8 @@ class PeerLink:
                     self._on_refused(self.peer_id)
             self._heartbeats.clear()
             self._drop_appends()
-            await backoff.sleep()
+            # A peer that restarts without its data listens only briefly before it creates a cluster (sole_member.py).
+            await backoff.sleep(POLL_S if self._was_rejected else SLOW_POLL_S)
             self.address, self.alternative_address = self.alternative_address, self.address
 
     def _record_end_of_attempt(self, error: Exception, started_at: float) -> None:
@@ -278,7 +279,7 @@ class _Backoff:
             _log.warning(self._warning, peer=self._peer_id, error=str(error))
         self._connected_at = None
 
-    async def sleep(self) -> None:
+    async def sleep(self, max_pause_s: float = SLOW_POLL_S) -> None:
         # A peer may accept a connection and then refuse it, so the pauses have a minimum.
-        await asyncio.sleep(FAST_POLL_S + choose_pause_s(self._pauses, SLOW_POLL_S))
+        await asyncio.sleep(FAST_POLL_S + choose_pause_s(self._pauses, max_pause_s))
         self._pauses += 1

@@ -511,6 +511,9 @@ class PeerServer:
         )
         self._handlers: PeerHandlers = {}
         self._refusal_detail = _STARTING
+        # The last refused caller whose running cluster has this node, or a successor of it, as a member.
+        self.last_member_call: PeerHello | None = None
+        self.member_called = asyncio.Event()
         self._calls: set[IncomingCall] = set()
         self._large_frame_slots = asyncio.Semaphore(PEER_LARGE_FRAMES)
         self._listener: socket.socket | None = None
@@ -602,6 +605,10 @@ class PeerServer:
     def _authenticate_and_route(self, call: IncomingCall) -> PeerHandler:
         """Authenticate a call, and return its handler. Raises WrongCertificate, WrongNode or Unavailable."""
         call.check_caller_certificate()
+        is_from_member = call.caller.method == PeerHello.METHOD_SEND_MESSAGES
+        if is_from_member and not self._handlers and is_same_or_successor(call.caller.to_node_id, self._node_id):
+            self.last_member_call = call.caller
+            self.member_called.set()
         call.check_receiver(self._node_id)
         handler = self._handlers.get(call.caller.method)
         if handler is None:

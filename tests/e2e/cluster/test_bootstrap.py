@@ -8,10 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cli import quiesce
 from dev.harness.cluster import Cluster
 from dev.harness.daemon import Daemon
 from dev.harness.waiting import until
-from quiesce.errors import DirectoryLost
+from quiesce.errors import ClusterAlreadyExists, DirectoryLost
 from quiesce.v1.node_pb2 import SERVING_STATE_CATCHING_UP
 from tests.support.e2e.people import contents, make_database
 
@@ -99,3 +100,43 @@ def test_two_nodes_with_lost_directories_do_not_bootstrap_new_cluster(cluster: C
     for node in (2, 3):
         assert cluster.wait_until_lost(node) is DirectoryLost
     assert cluster.nodes[1].running
+
+
+def test_sole_initial_member_does_not_create_a_second_cluster(tmp_path: Path) -> None:
+    repository = tmp_path / "repository"
+    cluster = Cluster(tmp_path, size=1, spare=1, node_options={"repository": str(repository)})
+    with cluster, cluster.client() as client:
+        learner = cluster.joiner(2)
+        learner.start()
+        until(lambda: client.admin.members().level.version, 30, "the new cluster has recorded its members")
+        client.admin.add_node(2, cluster.members[2])
+        cluster.wait_until_serving()
+        until(lambda: list(repository.glob("members/*.json")), 30, "the marker is written")
+        wipe(cluster, 1)
+        cluster.nodes[1].start()
+        assert cluster.wait_until_lost(1) is DirectoryLost
+
+        learner.kill()
+        wipe(cluster, 1)
+        cluster.nodes[1].start()
+        assert cluster.wait_until_lost(1) is ClusterAlreadyExists
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_sole_initial_member_without_a_repository_is_replaced_twice(tmp_path: Path) -> None:
+    with Cluster(tmp_path, size=1, spare=2, stable_leader=False) as cluster, cluster.client() as client:
+        make_database(client, 10)
+        for node in (2, 3):
+            cluster.grow(node, client)
+        for node_id in (1, 1001):
+            wipe(cluster, 1)
+            # Let the other nodes reach their longest pause between two connections.
+            time.sleep(4)
+            cluster.nodes[1].start()
+            assert cluster.wait_until_lost(1) is DirectoryLost
+            answer = quiesce("nodes", "replace", str(node_id), "--yes", "--cluster", cluster.addresses)
+            assert answer.code == 0, answer.error
+            cluster.wait_until_serving()
+        assert [member.node_id for member in client.admin.members().members] == [2, 3, 2001]
+        assert len(contents(client)) == 10

@@ -591,6 +591,8 @@ ARCHIVE_ENDS = "ends"
 PROMOTIONS = "promotions"
 # The progress reports of standbys: see standby_reports.py.
 STANDBYS = "standbys"
+# The nodes that were added to a cluster with a single initial member: see `MembersMarker` in markers.py.
+MEMBERS = "members"
 # Drill records. The folder is named after their purpose: they show whether a snapshot is verified.
 DRILLS = "verified"
 # The markers through which processes coordinate: see markers.py.
