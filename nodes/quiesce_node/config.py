@@ -199,7 +199,7 @@ KEYS = (
     ConfigKey("cluster_name", _parse_cluster_name, "", "Name of a new cluster. Must be the same on all nodes.", "NAME"),
     ConfigKey(
         "join", _parse_join_addresses, "",
-        "Join the existing cluster at these addresses. Run `quiesce nodes add` first.", "HOST:PORT,…",
+        "Join the cluster at these addresses. The node then waits for `quiesce nodes add`.", "HOST:PORT,…",
     ),
     ConfigKey("promote", parse_boolean, False, "After joining, become a voter as soon as possible.", FLAG),
     ConfigKey(

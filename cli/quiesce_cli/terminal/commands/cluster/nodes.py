@@ -361,7 +361,7 @@ def add_node(output: Output, node: tuple[int, str], promote: bool, wait_ms: int,
     $ quiesce nodes add 4=10.0.0.4:7101 --promote
 
     The node id must not have been used before. The node joins as a learner: it replicates the log and serves reads,
-    but does not vote until it is promoted. Start the node with --join, either before or after running this command.
+    but does not vote until it is promoted. First start the node with --join, and then run this command.
 
     The command is safe to repeat. If you interrupt it while it is waiting, the node remains a member.
     """
