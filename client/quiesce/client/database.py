@@ -241,6 +241,25 @@ class AsyncDatabase:
         Up to 1,024 writes may run at the same time; further writes wait. The cluster decides the order of concurrent
         writes.
 
+        The following calls keep the graph consistent, so that no edge is left attached to only one vertex:
+
+        * `create_edge`, or `create` in an edge class: Adds the edge to both vertices. The class must extend `E`, and
+          both vertices must exist. Otherwise, the call raises `InvalidEdge`, `UnknownRecord` or `UnknownVertexKey`.
+        * `update` or `change` of an edge: Keeps `out` and `in` if you omit them, and moves the edge if you change them.
+        * `delete` of an edge: Removes the edge from both vertices.
+        * `update` or `change` of a vertex: Keeps the edges. Omit the edge fields or pass them unchanged; modifying them
+          raises `EdgeFieldChanged`.
+        * `delete` of a vertex: Raises `VertexHasEdges` if edges remain. The statement `DELETE VERTEX` deletes the edges
+          too.
+        * `drop_class`: Is refused if the class contains vertices or edges, even if another client creates the first one
+          at the same moment.
+
+        Two concurrent transactions can each find that an edge is missing, and create it. To prevent duplicates, declare
+        `out` and `in` as LINK properties of the edge class, and create one unique index on both.
+
+        To repair a damaged graph, pass `unsafe=True` to `create`, `update`, `delete` or `drop_class`. The call then
+        skips the graph checks, and does not update related records. Afterwards, run `CHECK DATABASE` in the console.
+
         Args:
             operations: at most 10,000 operations, for example `[create({"name": "Ada"}, class_name="Person")]`.
             timeout: the time limit for the call, in seconds or as a timedelta (default: the client's timeout).
@@ -340,6 +359,14 @@ class AsyncDatabase:
 
         All rows come from one consistent state. The query runs in this process while you iterate, so most errors are
         raised during iteration. With AsyncDatabase, use `async for`, without `await`.
+
+        With AsyncDatabase, a statement runs in a worker thread unless it is a short lookup. Lookups are much faster,
+        and concurrent lookups share calls to the cluster. A query is a lookup if both of these apply:
+
+        * It reads records by id, or gives a value for every field of an index with `=` or `IN`, as in `SELECT FROM
+          Person WHERE name = ?`. The values may be parameters or literals.
+        * It only selects, sorts or aggregates fields, and compares them with constants. Other functions, arithmetic,
+          `MATCHES`, links and subqueries need a thread.
 
         Args:
             statement: the SQL query. `SELECT FROM Person` returns whole records.
@@ -451,6 +478,10 @@ class AsyncDatabase:
         The function may run several times, so it should have no side effects outside the transaction. It is retried if
         another client changes its records before the commit, or if the transaction's node fails. Any other exception
         rolls back and propagates, including StaleVersion for an `expected_version` that is already outdated.
+
+        * `DuplicateKey` causes a retry only if the transaction first checked for the key with UPSERT or
+          `expect_free_key`.
+        * A transaction cannot create or update blobs.
 
         Args:
             function: takes the transaction as its only argument. With AsyncDatabase, it is an `async def` function.

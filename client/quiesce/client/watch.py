@@ -37,6 +37,9 @@ _MAX_STREAMS_WITHOUT_PROGRESS = 10
 class WatchedRecord:
     """The change that a transaction made to one record. For the old values, use `quiesce history --record`.
 
+    `apply_to` needs the previous record in its original encoding. To keep records between runs, save `record.body`, and
+    recreate each record with `Record.from_body(rid, version, kind, body)`.
+
     Attributes:
         action: "create", "update", "delete", or "link" for a vertex that has only gained or lost edges.
         rid: the record id.

@@ -36,6 +36,12 @@ class Coordinator(base.BlockingClient[AsyncCoordinator]):
     Results are dicts whose keys can also be read as attributes; `quiesce.models` lists their fields. Times are
     timezone-aware `datetime` objects. Duration arguments accept a `timedelta` or a number of seconds.
 
+    States are strings such as `"succeeded"`, and an unset time is None. A result's `proto` is its protobuf message.
+
+    A job continues on the coordinator if your program exits. If no coordinator can be reached for the client's timeout,
+    `wait` raises FailedAfterChange, because the job continues when a coordinator returns. A dry run of a recovery
+    creates no job, so it is aborted if the coordinator fails.
+
     Attributes:
         backups: takes backups, and lists their jobs.
         restore_points: names the current state in the archive, or waits until the latest writes are archived.
