@@ -10,8 +10,8 @@
 
 For asyncio, use `AsyncClient` and `AsyncCoordinator`, which have the same methods.
 
-You cannot pass a client to a worker process as a task argument. Keep the client in a global variable, or create one in
-each worker.
+An idle client can be used after a fork, but you cannot pass it to a worker process as a task argument. Keep the client
+in a global variable, or create one in each worker.
 
 If a process forks while it is using gRPC, the child cannot use gRPC, so every client call in the child immediately
 raises `UnsafeFork`. The parent is not affected. These situations in the parent lead to this error:

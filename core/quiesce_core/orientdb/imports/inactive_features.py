@@ -57,7 +57,10 @@ def _describe_properties(schema: Schema) -> Iterator[str]:
                 try:
                     compile_pattern(declared.regexp)
                 except ValueError as error:
-                    yield f"the regexp of property {name} is preserved for export, but not enforced: {error}"
+                    yield (
+                        f"the regexp of property {name} is preserved, "
+                        f"but new values are refused until you replace it: {error}"
+                    )
             if declared.HasField("default_value"):
                 try:
                     check_default(declared, schema)

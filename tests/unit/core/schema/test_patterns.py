@@ -153,10 +153,10 @@ def test_catastrophic_backtracking_pattern_is_fast(tmp_path: Path) -> None:
     assert replica.apply_refused(written(create("A", p="a" * 27)))[0] == "CONSTRAINT_VIOLATED"
 
 
-async def test_an_import_reports_patterns_that_are_kept_and_not_enforced(tmp_path: Path) -> None:
+async def test_an_import_reports_patterns_that_are_kept_and_unsupported(tmp_path: Path) -> None:
     schema = SCHEMA.replace('"name":"code",', '"name":"code","regexp":"(?=.*[0-9]).*",')
     path = write_export(tmp_path / "x.json", build_record_json(14, 0, code="a"), sections=(CLUSTERS, schema, INDEXES))
     report = await import_database(None, path, "x", ImportOptions(dry_run=True))
     [note] = [note for note in report.notes if "regexp" in note]
     assert "A.code is preserved" in note
-    assert "not enforced: look-ahead is not supported" in note
+    assert "refused until you replace it: look-ahead is not supported" in note
