@@ -368,6 +368,11 @@ CHANNEL_OPTIONS: list[tuple[str, int]] = [
     ("grpc.http2.ping_timeout_ms", 5_000),
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.max_pings_without_data", 0),
+    # gRPC measures the bandwidth with pings during a transfer. On a slow tunnel they wait behind the data until they
+    # time out, which closes the connection. Keepalive pings do not, because they are only sent while nothing arrives.
+    ("grpc.http2.bdp_probe", 0),
+    # The fixed receive window of each call. It uses memory only while the caller reads more slowly than data arrives.
+    ("grpc.http2.lookahead_bytes", 4 * MEBIBYTE),
     # Reconnect quickly when a server comes back. By default, the backoff grows to two minutes.
     ("grpc.initial_reconnect_backoff_ms", 100),
     # Despite its name, this is the timeout for one connection attempt: TCP, TLS and HTTP/2 together. It equals the time

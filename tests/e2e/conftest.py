@@ -52,9 +52,10 @@ def patient_connections() -> Iterator[None]:
 def fixed_window(monkeypatch: pytest.MonkeyPatch) -> None:
     """A client that stops reading a stream receives at most 64 KiB more of it.
 
-    Otherwise gRPC enlarges the window by the bandwidth that it measures, and may receive a whole scan in advance.
+    With the default window, it may receive a whole scan in advance.
     """
-    options = [*PATIENT_OPTIONS, ("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 64 << 10)]
+    # gRPC uses the first value of a repeated option.
+    options = [("grpc.http2.lookahead_bytes", 64 << 10), *PATIENT_OPTIONS]
     monkeypatch.setattr("quiesce.rpc.channel.CHANNEL_OPTIONS", options)
 
 

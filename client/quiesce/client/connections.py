@@ -43,7 +43,7 @@ from quiesce.v1 import records_pb2_grpc
 from quiesce.v1.records_pb2 import ScanRequest
 
 if TYPE_CHECKING:
-    from grpc.aio import UnaryStreamMultiCallable, UnaryUnaryMultiCallable
+    from grpc.aio import UnaryStreamCall, UnaryStreamMultiCallable, UnaryUnaryMultiCallable
 
     from quiesce.v1.records_pb2 import (
         GetRequest,
@@ -388,12 +388,13 @@ class ConnectionPool(ProcessLocal):
         any_cluster: bool = False,
         metadata: Metadata = (),
         affinity: ServerAffinity | None = None,
+        on_start: Callable[[UnaryStreamCall[Any, Response]], None] | None = None,
     ) -> AsyncGenerator[Response]:
         """Open a stream to one daemon and yield its responses. Closing the generator cancels the stream.
 
         Wait at most `first_timeout_s` for the first response, and `idle_timeout_s` for each later one. Errors are
         raised only after the stream is released, so that their tracebacks do not keep gRPC objects alive.
-        For `any_cluster` and `affinity`, see `send_unary`.
+        For `any_cluster` and `affinity`, see `send_unary`. `on_start` receives the gRPC call.
         """
         metadata += self._build_metadata(any_cluster=any_cluster)
         connection = self.get_connection(address)
@@ -402,6 +403,8 @@ class ConnectionPool(ProcessLocal):
         # There is no overall deadline, because a stream may run as long as responses arrive and the caller may be slow.
         stream = select_method(connection)(request, metadata=metadata)
         self._streams.add(stream)
+        if on_start is not None:
+            on_start(stream)
         connection.running_calls += 1
         timeout_s = first_timeout_s
         try:

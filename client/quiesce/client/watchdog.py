@@ -23,7 +23,7 @@ from quiesce.rpc.method import Idempotency
 from quiesce.tasks import cancel_tasks
 
 if TYPE_CHECKING:
-    from grpc.aio import UnaryUnaryMultiCallable
+    from grpc.aio import UnaryStreamCall, UnaryUnaryMultiCallable
 
 
 # A server is probed when an attempt has waited this long for it, and again at this interval.
@@ -72,6 +72,11 @@ class _Attempt[Status]:
     is_suitable: Callable[[Status], bool] | None
     # Ends the wait for the response.
     interruption: asyncio.Timeout
+    # The gRPC call of a stream, until its first response has arrived.
+    stream: UnaryStreamCall[Any, Any] | None = None
+
+    def record_stream(self, stream: UnaryStreamCall[Any, Any]) -> None:
+        self.stream = stream
 
 
 class Watchdog[Status]:
@@ -153,6 +158,7 @@ class Watchdog[Status]:
             attempts.operation,
             first_timeout_s=attempts.start_attempt(clocks.monotonic()),
             idle_timeout_s=attempts.timeout_s,
+            on_start=attempt.record_stream,
             metadata=metadata,
         )
         attempt.affinity.running_attempts += 1
@@ -215,6 +221,7 @@ class Watchdog[Status]:
                 self._monitors.pop(attempt).cancel()
             # An error's traceback must not keep the connection alive (see `ConnectionPool`).
             del attempt.connection
+            attempt.stream = None
         attempts.abandoned_count += 1
         waited_s = clocks.monotonic() - attempts.started_s
         raise Unavailable(addresses=attempt.address, seconds=f"{waited_s:.3g}", detail=detail)
@@ -267,6 +274,9 @@ class Watchdog[Status]:
                 return "the server reports that it cannot serve the request now"
         if attempt.affinity.responded_s >= started_s:
             return ""
+        if await _is_receiving_response(attempt):
+            # The probe is queued behind that response. If the server freezes now, a keepalive ping ends the attempt.
+            return ""
         return "timed out, and the server does not answer a health check"
 
     def _share_probe(
@@ -300,6 +310,18 @@ class Watchdog[Status]:
             )
         except QuiesceError as error:
             return error
+
+
+async def _is_receiving_response(attempt: _Attempt[Any]) -> bool:
+    """Return whether a stream's headers have arrived. A server sends them together with its first response."""
+    if attempt.stream is None:
+        return False
+    try:
+        async with asyncio.timeout(0):
+            await attempt.stream.initial_metadata()
+    except TimeoutError:
+        return False
+    return True
 
 
 def _compute_patience(attempts: RetryState) -> float:

@@ -1,5 +1,7 @@
 """Clients and commands on a slow or distant link finish their work, and still leave a frozen leader."""
 
+import gzip
+import json
 import os
 import shlex
 import subprocess
@@ -73,6 +75,25 @@ def test_import_on_a_slow_link_sends_each_record_once(
     assert megabytes * 1e6 < slow_bytes <= 1.2 * fast_bytes
     with cluster.client() as client:
         assert sum(1 for _ in client.database(f"slow{megabytes}").scan(class_name="A")) == record_count
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("megabits_per_s", [1, 4])
+def test_import_and_export_finish_through_a_slow_tunnel(
+    cluster: Cluster, distant_host: IsolatedHost, tmp_path: Path, megabits_per_s: int
+) -> None:
+    record_count = 3_000
+    records = [build_record_json(14, position, code=os.urandom(1_000).hex()) for position in range(record_count)]
+    source = write_export(tmp_path / "source.json", *records, sections=(CLUSTERS, SCHEMA))
+    distant_host.line.bytes_per_s = megabits_per_s * 1e6 / 8
+    distant_host.line.round_trip_s = 0.04
+    database = f"tunnel{megabits_per_s}"
+    export = tmp_path / "export.json.gz"
+
+    run_command(cluster, distant_host, f"import {source} --database {database}")
+    run_command(cluster, distant_host, f"export {database} {export}")
+
+    assert len(json.loads(gzip.decompress(export.read_bytes()))["records"]) >= record_count
 
 
 @pytest.mark.long

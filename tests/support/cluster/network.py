@@ -161,6 +161,10 @@ class _Call:
             self._listener.on_response(message)
         return message
 
+    async def initial_metadata(self) -> None:
+        """Wait until cancelled. Here a response arrives at once, so its headers are never ahead of it."""
+        await asyncio.Event().wait()
+
     async def trailing_metadata(self) -> tuple[()]:
         return ()
 

@@ -106,7 +106,7 @@ class ServerFixture:
 
     def reluctant_channel(self) -> grpc.aio.Channel:
         """Return a channel with a small, fixed receive window. A default channel may read megabytes ahead."""
-        options = [*CHANNEL_OPTIONS, ("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 64 << 10)]
+        options = list((dict(CHANNEL_OPTIONS) | {"grpc.http2.lookahead_bytes": 64 << 10}).items())
         return grpc.aio.insecure_channel(f"127.0.0.1:{self.port}", options=options)
 
     async def empty(self) -> None:
