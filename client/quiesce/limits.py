@@ -95,7 +95,7 @@ DEFINITIONS_BYTES = 16 * MEBIBYTE
 FORMER_DATABASES = 100
 FORMER_DATABASES_BYTES = MEBIBYTE
 # Memory limit of the archiver. Child processes whose work grows with the store may use the machine's total memory, if
-# that is larger.
+# that is larger. In a cgroup with a memory limit, every child gets at most three quarters of that limit.
 CHILD_MEMORY_BYTES = 4_096 * MEBIBYTE
 # Concurrent recoveries. Dry runs are counted separately, with the same limit.
 RECOVERIES = 4

@@ -27,6 +27,7 @@ from dev.benchmarks.page_cache import evict_files
 from dev.harness.paths import ROOT
 from dev.harness.waiting import until
 from quiesce_core.base.cgroups import count_usable_cores
+from quiesce_core.daemon import child_memory
 from quiesce_node.worker.priority import find_uncached_ranges
 
 pytestmark = pytest.mark.disk
@@ -189,6 +190,41 @@ def test_usable_cores_follow_the_lowest_limit_in_version_2(
     (tmp_path / "v2/user.slice/session.scope/cpu.max").write_text(own_limit)
     (tmp_path / "v2/user.slice/cpu.max").write_text(slice_limit)
     assert count_usable_cores(process) == cores
+
+
+@pytest.mark.parametrize(
+    ("own_limit", "slice_limit", "used_mib", "budget_mib"),
+    [
+        (4096 << 20, "max", 200, 3072),
+        ("max", 4096 << 20, 2048, 1536),
+        (8192 << 20, 2048 << 20, 0, 1536),
+        (4096 << 20, "", 4000, 1024),
+        (1024 << 20, "max", 100, 768),
+    ],
+)
+def test_child_budget_leaves_memory_for_the_daemon_in_version_2(
+    tmp_path: Path, own_limit: int | str, slice_limit: int | str, used_mib: int, budget_mib: int
+) -> None:
+    process = describe_version_2_session(tmp_path, "memory", "memory")
+    for cgroup, limit in (("v2/user.slice/session.scope", own_limit), ("v2/user.slice", slice_limit)):
+        (tmp_path / cgroup / "memory.max").write_text(f"{limit}\n")
+        (tmp_path / cgroup / "memory.stat").write_text(f"anon {used_mib << 20}\nfile {1 << 30}\n")
+    assert child_memory.compute_child_budget(process) == budget_mib << 20
+
+
+@pytest.mark.parametrize(("limit", "budget"), [(4096 << 20, 1536 << 20), (9223372036854771712, sys.maxsize)])
+def test_child_budget_in_version_1(tmp_path: Path, limit: int, budget: int) -> None:
+    process = describe_process(tmp_path, "4:memory:/docker/a\n", f"/docker/a {tmp_path} rw - cgroup cgroup rw,memory")
+    (tmp_path / "memory.limit_in_bytes").write_text(f"{limit}\n")
+    (tmp_path / "memory.stat").write_text(f"rss 1\ntotal_rss {2048 << 20}\n")
+    assert child_memory.compute_child_budget(process) == budget
+
+
+@pytest.mark.parametrize(("budget_mib", "workers"), [(300, 1), (1536, 2), (3072, 5), (1 << 20, 8)])
+def test_restore_workers_fit_the_budget(monkeypatch: pytest.MonkeyPatch, budget_mib: int, workers: int) -> None:
+    monkeypatch.setattr(child_memory, "count_usable_cores", lambda: 16)
+    monkeypatch.setattr(child_memory, "compute_child_budget", lambda: budget_mib << 20)
+    assert child_memory.count_affordable_workers(8) == workers
 
 
 def test_all_cores_are_usable_without_cgroups(tmp_path: Path) -> None:

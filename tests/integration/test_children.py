@@ -30,6 +30,7 @@ from quiesce_coordinator.jobs.recovery.model import RecoverySource, RecoveryTask
 from quiesce_coordinator.jobs.recovery.process import RECOVERY
 from quiesce_coordinator.standby.follower import FOLLOWER, FollowerTask
 from quiesce_coordinator.upkeep.archive_state import ARCHIVER, ArchiverTask
+from quiesce_core.base.cgroups import CgroupMemory
 from quiesce_core.daemon import children
 from quiesce_core.daemon.children import ChildFailed, ChildProgram, run_child
 from quiesce_core.repository.storage.protection import Protection
@@ -147,6 +148,19 @@ async def test_failure_has_its_cause_unless_that_may_quote_records(code: str, ma
     with pytest.raises(ChildFailed) as failure:
         await collect_reports(code, replace(CODE, may_quote_records=may_quote_records))
     assert ("secret" in str(failure.value)) is not may_quote_records
+
+
+async def test_child_is_the_first_choice_of_the_oom_killer() -> None:
+    assert await collect_reports("parent.report(open('/proc/self/oom_score_adj').read())") == ["1000\n"]
+
+
+async def test_child_fails_before_the_cgroup_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
+    container = CgroupMemory(limit_bytes=2 << 30, used_bytes=0)
+    monkeypatch.setattr("quiesce_core.daemon.child_memory.list_memory_limits", lambda _: [container])
+    # The pages are only reserved.
+    assert await collect_reports("bytes(1 << 30)") == []
+    with pytest.raises(ChildFailed, match="MemoryError"):
+        await collect_reports("bytes(1600 << 20)")
 
 
 async def test_report_of_another_type_is_refused() -> None:

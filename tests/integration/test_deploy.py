@@ -52,6 +52,7 @@ def test_the_coordinator_example_is_valid(project_root: Path) -> None:
 def test_a_unit_starts_its_daemon_with_its_file(project_root: Path, daemon: str) -> None:
     unit = (project_root / "deploy" / "systemd" / f"quiesce-{daemon}.service").read_text()
     assert f"ExecStart=/opt/quiesce/bin/quiesce {daemon} --config /etc/quiesce/{daemon}.toml\n" in unit
+    assert ("Service", "OOMPolicy", "continue") in sections(unit)
     (codes,) = re.findall(r"^RestartPreventExitStatus=(.*)$", unit, re.MULTILINE)
     of_data = {ExitCode.DAMAGED} if daemon == "node" else set()
     assert {int(code) for code in codes.split()} == {ExitCode.INVALID, ExitCode.FINAL, *of_data}

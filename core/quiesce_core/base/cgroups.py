@@ -1,8 +1,9 @@
-"""Finds a process's cgroups and the CPU limit that they impose. Supports cgroup v1 and v2."""
+"""Finds a process's cgroups and the CPU and memory limits that they impose. Supports cgroup v1 and v2."""
 
 import contextlib
 import math
 import os
+from dataclasses import dataclass
 from pathlib import Path
 
 OWN_PROCESS = Path("/proc/self")
@@ -32,6 +33,39 @@ def read_cpu_limit(process: Path = OWN_PROCESS) -> float:
                 if quota_us > 0:
                     cores = min(cores, quota_us / period_us)
     return cores
+
+
+@dataclass(frozen=True, slots=True)
+class CgroupMemory:
+    """A cgroup's memory limit, and its anonymous memory. The page cache is left out, because the kernel reclaims it."""
+
+    limit_bytes: int
+    used_bytes: int
+
+
+def list_memory_limits(process: Path = OWN_PROCESS) -> list[CgroupMemory]:
+    """Return the memory limits of a process's cgroup and its ancestors. An unreadable limit is ignored."""
+    limits = []
+    for controller, file_name, counter in (
+        ("memory", "memory.limit_in_bytes", "total_rss"),
+        (VERSION_2, "memory.max", "anon"),
+    ):
+        for directory in list_cgroup_ancestors(controller, process):
+            # Without a limit, the value is `max` or nearly 2**63, or the file is missing.
+            with contextlib.suppress(OSError, ValueError):
+                limit_bytes = int((directory / file_name).read_text())
+                if 0 < limit_bytes < 1 << 62:
+                    limits.append(CgroupMemory(limit_bytes, _read_memory_counter(directory, counter)))
+    return limits
+
+
+def _read_memory_counter(directory: Path, name: str) -> int:
+    """Return a value from a cgroup's memory.stat, whose lines are `NAME BYTES`, or 0 if it is missing."""
+    try:
+        counters = dict(line.split() for line in (directory / "memory.stat").read_text().splitlines())
+        return int(counters.get(name, 0))
+    except OSError, ValueError:
+        return 0
 
 
 def list_cgroup_ancestors(controller: str, process: Path = OWN_PROCESS) -> list[Path]:

@@ -21,6 +21,7 @@ from quiesce.errors import QuiesceError
 from quiesce_core.base import event_log
 from quiesce_core.base.allocator import keep_freed_memory
 from quiesce_core.daemon import speed_up_imports
+from quiesce_core.daemon.child_memory import limit_own_memory, raise_own_oom_score
 from quiesce_core.daemon.child_protocol import (
     ChildCrash,
     ChildDone,
@@ -44,13 +45,6 @@ def _identify_installation() -> tuple[int, int] | None:
 
 
 _LOADED_INSTALLATION = _identify_installation()
-
-
-def _limit_memory(limit_bytes: int) -> None:
-    """Make allocations beyond `limit_bytes` raise MemoryError, unless a lower limit is already in place."""
-    hard_limit = resource.getrlimit(resource.RLIMIT_DATA)[1]
-    if hard_limit == resource.RLIM_INFINITY or hard_limit > limit_bytes:
-        resource.setrlimit(resource.RLIMIT_DATA, (limit_bytes, limit_bytes))
 
 
 def _call_function(module: str, name: str, orders: BinaryIO, parent: Parent[Any]) -> ChildDone | ChildError:
@@ -79,7 +73,8 @@ def run_forked_child(launch: ChildLaunch) -> NoReturn:
     os.environb.update(launch.environment)
     tempfile.tempdir = None
     resource.setrlimit(resource.RLIMIT_NOFILE, launch.open_files)
-    _limit_memory(launch.memory_bytes)
+    limit_own_memory(launch.memory_bytes)
+    raise_own_oom_score()
 
     arguments = (launch.name, launch.module, launch.function)
     sys.argv[1:] = arguments

@@ -28,6 +28,7 @@ from quiesce.rpc.credentials import INSECURE_VARIABLE
 from quiesce.text import format_duration
 from quiesce_core.base import event_log, failpoints
 from quiesce_core.base.store_timeouts import TEST_VARIABLE
+from quiesce_core.daemon.child_memory import compute_child_budget
 from quiesce_core.daemon.child_protocol import (
     ChildCrash,
     ChildDone,
@@ -75,7 +76,8 @@ class ChildProgram[Report]:
         name: identifies the child in the log.
         entry: the function to run, as `module:function`. The daemon does not import it.
         report_type: the type that the function passes to `Parent.report`.
-        memory_bytes: the child's memory limit. The default suits work whose memory use grows with the store.
+        memory_bytes: the child's memory limit, unless the daemon's cgroup allows less. The default suits work whose
+            memory use grows with the store.
         grace_s: the time allowed for cleanup after SIGTERM. If 0, the child gets SIGKILL immediately.
         may_quote_records: its output and exception messages may contain record data, so omit them from errors and logs.
         nice: added to the daemon's nice value. Use URGENT_NICE if a delay would raise the RPO or block clients.
@@ -125,7 +127,7 @@ async def run_child[Report](
         function=function,
         preloaded_modules=list(preloaded_modules),
         environment=[(os.fsencode(name), os.fsencode(value)) for name, value in environment.items()],
-        memory_bytes=program.memory_bytes,
+        memory_bytes=min(program.memory_bytes, compute_child_budget()),
         open_files=resource.getrlimit(resource.RLIMIT_NOFILE),
         nice=program.nice,
         shares_session=program.shares_session,

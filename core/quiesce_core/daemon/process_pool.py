@@ -29,6 +29,7 @@ from quiesce.errors import QuiesceError
 from quiesce_core.base import event_log
 from quiesce_core.base.allocator import keep_freed_memory
 from quiesce_core.base.parent_death import set_parent_death_signal
+from quiesce_core.daemon.child_memory import raise_own_oom_score
 from quiesce_core.repository.storage.request_pool import RequestPool
 
 # A smaller task would spend much of its time on starting, and on waiting for its first input.
@@ -302,6 +303,7 @@ def serve_tasks(parent_pid: int) -> None:
     # The kernel sends no signal if the parent exited before the call above.
     if os.getppid() != parent_pid:
         return
+    raise_own_oom_score()
     keep_freed_memory()
     with contextlib.suppress(ConnectionError):
         _Worker(_Connection(socket.socket(fileno=sys.stdin.fileno()))).run_tasks()

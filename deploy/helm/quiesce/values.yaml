@@ -111,7 +111,8 @@ nodes:
 coordinators:
   resources:
     requests: {cpu: 100m, memory: 512Mi}
-    limits: {memory: 2Gi}
+    # Leaves room for a recovery, which may use 2 GiB. With a lower limit, child processes get less.
+    limits: {memory: 4Gi}
   # The size of /tmp, into which a restore drill restores a whole snapshot.
   temporaryStorage: 50Gi
 

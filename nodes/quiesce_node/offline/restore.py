@@ -48,8 +48,8 @@ from quiesce.v1.databases_pb2 import Database
 from quiesce.v1.node_pb2 import RestoreExclusions, RestoreNodeRequest, RestoreProgress, RestoreStep
 from quiesce_core._native import merge_segments
 from quiesce_core.base import event_log
-from quiesce_core.base.cgroups import count_usable_cores
 from quiesce_core.base.durable_files import make_directories, sync_directory, sync_path
+from quiesce_core.daemon.child_memory import count_affordable_workers
 from quiesce_core.daemon.process_pool import ProcessPool
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive.window import compute_window
@@ -281,7 +281,7 @@ def load_store(
     term = manifest.log_position.term + 1
     load.progress.node_id = node_id
     accounts = load.accounts if with_users else []
-    max_workers = workers or min(count_usable_cores(), _MAX_DEFAULT_WORKERS)
+    max_workers = workers or count_affordable_workers(_MAX_DEFAULT_WORKERS)
     worker_count = min(max_workers, 1 + load.estimated_bytes // BYTES_PER_WORKER)
 
     with start_restore_workers(load.point, worker_count, load.report_progress) as pool:

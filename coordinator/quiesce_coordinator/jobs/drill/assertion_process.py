@@ -13,6 +13,7 @@ from quiesce.errors import QuiesceError
 from quiesce.limits import ASSERTION_MEMORY_BYTES, ASSERTION_S
 from quiesce.text import format_size
 from quiesce_coordinator.jobs.drill.assertions import DrillAssertion
+from quiesce_core.daemon.child_memory import cap_at_own_limit
 from quiesce_core.daemon.child_protocol import Parent
 from quiesce_core.daemon.children import ChildProgram
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
@@ -51,7 +52,7 @@ def check_assertion(client: Client, assertion: DrillAssertion) -> str:
         with contextlib.closing(client.database(assertion.database).query(assertion.query)) as rows:  # type: ignore[type-var]
             return _judge_rows(rows)
     except MemoryError:
-        return f"it needs more than {format_size(ASSERTION_MEMORY_BYTES)} of memory"
+        return f"it needs more than {format_size(cap_at_own_limit(ASSERTION_MEMORY_BYTES))} of memory"
     except QuiesceError as error:
         # Omit the message, because it can contain record values and users without the `read` right see the result.
         return f"it fails with {error.name}. To see the full error, run the query in a console on the snapshot"

@@ -27,9 +27,9 @@ from quiesce_coordinator.jobs.drill.assertion_process import ASSERTION_CHECK, As
 from quiesce_coordinator.jobs.drill.assertions import DrillAssertion
 from quiesce_coordinator.jobs.restore import restore_waiting_nodes, survey_new_members
 from quiesce_coordinator.jobs.scratch import ScratchDirectory
-from quiesce_core.base.cgroups import count_usable_cores
 from quiesce_core.base.paths import read_free_bytes
 from quiesce_core.base.waiting import retry
+from quiesce_core.daemon.child_memory import count_affordable_workers
 from quiesce_core.daemon.children import Child, ChildFailed, ChildProgram, run_child
 from quiesce_core.daemon.ports import find_free_port, find_loopback_host
 from quiesce_core.schema.system import SYSTEM
@@ -233,7 +233,7 @@ class TemporaryCluster:
         options = [
             *("--await-restore", "--node-id", str(_NODE_ID), "--listen", self._address),
             *("--data", str(self._directory / "node"), "--disk-reserve", str(RESERVE_BYTES), "--disk-ballast", "0"),
-            *("--restore-workers", str(min(count_usable_cores(), _MAX_RESTORE_WORKERS))),
+            *("--restore-workers", str(count_affordable_workers(_MAX_RESTORE_WORKERS))),
         ]
         self._node = await self._start_child(DRILL_NODE, options, step_s=None)
         self._node_end = asyncio.create_task(self._node.wait())

@@ -31,6 +31,7 @@ from quiesce_coordinator.jobs.recovery.model import RecoverySource, RecoveryTask
 from quiesce_coordinator.jobs.results import build_failure
 from quiesce_core.base.paths import resolve_shared_repository
 from quiesce_core.base.waiting import poll_until
+from quiesce_core.daemon.child_memory import cap_at_own_limit
 from quiesce_core.daemon.child_protocol import Parent
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.database import recover_database
@@ -159,7 +160,7 @@ async def run_recovery(task: RecoveryTask, parent: Parent[JobProgress]) -> None:
         report = await _run_engine(task, job, parent)
         result = Job(state=JOB_STATE_SUCCEEDED, recovery=Recovery(report=report))
     except MemoryError:
-        error = RecoveryTooLarge(limit=f"{format_size(RECOVERY_MEMORY_BYTES)} of memory")
+        error = RecoveryTooLarge(limit=f"{format_size(cap_at_own_limit(RECOVERY_MEMORY_BYTES))} of memory")
         result = build_failure(error)
     except QuiesceError as error:
         # With a WHERE condition, any error may quote the condition or a record value that it was evaluated on.

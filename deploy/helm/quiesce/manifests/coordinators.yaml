@@ -36,7 +36,7 @@ spec:
         - configMapRef: {name: quiesce-settings}
         resources:
           requests: {cpu: 100m, memory: 512Mi}
-          limits: {memory: 2Gi}
+          limits: {memory: 4Gi}
         securityContext:
           allowPrivilegeEscalation: false
           readOnlyRootFilesystem: true
@@ -65,7 +65,7 @@ spec:
         readinessProbe: {httpGet: {path: /livez, port: metrics}, periodSeconds: 5, timeoutSeconds: 5}
         resources:
           requests: {cpu: 100m, memory: 512Mi}
-          limits: {memory: 2Gi}
+          limits: {memory: 4Gi}
         securityContext:
           allowPrivilegeEscalation: false
           readOnlyRootFilesystem: true
