@@ -339,8 +339,8 @@ HTTP_IMPORT_BYTES = 4_096 * MEBIBYTE
 # Open sessions, and their idle timeout in seconds.
 HTTP_SESSIONS = 10_000
 HTTP_SESSION_S = 300
-# Seconds for which a login link of the status page is valid.
-LOGIN_LINK_S = 300
+# Seconds for which a login code of the status page is valid.
+LOGIN_CODE_S = 300
 # Timeout in seconds for a request from the status page.
 STATUS_REQUEST_S = 20
 # Conditions, backups in the calendar, snapshots, and policies in the calendar that the status page shows.

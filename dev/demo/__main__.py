@@ -136,7 +136,8 @@ def pause_for_user() -> None:
     """Leave the cluster and its load running until the user presses Enter."""
     print_title("The demo is paused, and the cluster and its clients keep running")
     with run_web():
-        print_line('Open the link, and press "Back up now". The reads of one node fall to zero for a few seconds.')
+        print_line('Log in with the code, open the Backups view, and press "Back up now".')
+        print_line("The reads of one node fall to zero for a few seconds.")
         print_line("Then press Enter here to destroy and restore the cluster, or Ctrl-C to stop the demo.")
         if not sys.stdin.readline():
             # Without a keyboard, only a signal ends the demo.
@@ -158,7 +159,7 @@ def demonstrate(claims: Claims, *, keep: bool) -> None:
         wait_for_first_snapshot(cluster)
 
         print_title("2. Trigger a backup over gRPC while clients read and write at one third of cluster capacity")
-        # With a pause, the only login link is printed there, because an earlier one would be taken for it.
+        # With a pause, the only login code is printed there, because an earlier one would be taken for it.
         web_server = contextlib.nullcontext() if keep else run_web()
         with web_server, run_load(cluster, JOURNAL, seed=time.time_ns()) as rate:
             back_up_under_load(cluster, metrics_port, rate, claims)

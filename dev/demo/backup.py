@@ -68,7 +68,7 @@ def print_grpcurl_command(cluster: UpResult) -> None:
     request = json.dumps(MessageToDict(REQUEST, preserving_proto_field_name=True))
     print_line("This full backup is rate-limited so that you can watch it run.")
     print_line("The demo calls Backups.Create through the generated Python stubs. The grpcurl equivalent is:")
-    print_line(f'  grpcurl -cacert {cluster.ca} -H "authorization: Bearer $TOKEN" \\')
+    print_line(f"  grpcurl -cacert {cluster.ca} -expand-headers -H 'authorization: Bearer ${{TOKEN}}' \\")
     print_line(f"    -d '{request}' {cluster.coordinator} quiesce.v1.Backups/Create")
 
 

@@ -89,9 +89,9 @@ def run_up(data: str, *options: str) -> Iterator[UpResult]:
 
 @contextlib.contextmanager
 def run_web() -> Iterator[None]:
-    """Run `quiesce web` during the block. It prints a login link when it starts.
+    """Run `quiesce web` during the block. It prints a login code when it starts.
 
-    `quiesce up` serves the page too, but it prints no login links here, because its output goes to a file. This server
+    `quiesce up` serves the page too, but it prints no login codes here, because its output goes to a file. This server
     shares the demo's terminal.
     """
     address = f"127.0.0.1:{free_port_range(1)}"

@@ -8,8 +8,8 @@ Start with `WebServer` in server.py. It validates each request, finds its sessio
 * The status page: files.py serves its static files from `page`, and status.py its data. backups.py collects data about
   snapshots and repositories, jobs.py lists, starts and cancels backups, and traffic.py charts the nodes' request
   rates. headlines.py writes the summary at the top of each view.
-* Shared: origins.py rejects requests from other sites, authentication.py checks passwords, login_links.py issues
-  single-use login links, sessions.py tracks sessions and logins, and connections.py limits connections. capacity.py
+* Shared: origins.py rejects requests from other sites, authentication.py checks passwords, login_codes.py issues
+  single-use login codes, sessions.py tracks sessions and logins, and connections.py limits connections. capacity.py
   defines the resource pools and the memory limit for statements.
 
 The server is an ordinary client of the cluster and stores no data. It never serves data to a cross-site request, and

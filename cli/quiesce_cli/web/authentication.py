@@ -131,7 +131,7 @@ class Authenticator:
         Raises:
             NotAuthenticated: the cluster rejects the token.
         """
-        client = AsyncClient(self._cluster, name="web, login link", **(self._client.credentials | {"token": token}))
+        client = AsyncClient(self._cluster, name="web, login code", **(self._client.credentials | {"token": token}))
         self._sessions.adopt_client(client)
         self._sessions.retain_client(client, exchange.cleanup)
         caller = Caller.from_user((await client.users.who_am_i()).proto)

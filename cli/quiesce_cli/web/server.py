@@ -46,7 +46,7 @@ from quiesce_cli.web.databases import (
 )
 from quiesce_cli.web.documents import create_document, delete_document, read_document, run_batch, update_document
 from quiesce_cli.web.files import PageFiles, Studio, build_refusal_page
-from quiesce_cli.web.login_links import LoginLinks
+from quiesce_cli.web.login_codes import LoginCodes
 from quiesce_cli.web.origins import OriginPolicy, PublicUrl
 from quiesce_cli.web.query import QUERY_SERVICE, QueryService, create_query_server
 from quiesce_cli.web.requests import (
@@ -65,7 +65,7 @@ from quiesce_cli.web.status import (
     StatusPage,
     build_login_required_response,
     build_page_error_response,
-    parse_link_body,
+    parse_code_body,
     parse_login_body,
 )
 from quiesce_core.server.server import reserve_connection_limit
@@ -130,7 +130,7 @@ class WebServer:
     """The ASGI application that serves OrientDB's HTTP interface and the status page for one cluster.
 
     `names` lists the host names, besides `localhost`, that browsers may use to reach this server, and `public_url` is
-    its address behind a reverse proxy. Without `links`, users can log in only with a password.
+    its address behind a reverse proxy. Without `codes`, users can log in only with a password.
     """
 
     def __init__(
@@ -143,9 +143,9 @@ class WebServer:
         public_url: PublicUrl | None = None,
         studio: Studio | None = None,
         coordinator: str = "",
-        links: LoginLinks | None = None,
+        codes: LoginCodes | None = None,
     ) -> None:
-        self._links = links
+        self._codes = codes
         self._has_users = uses_tls(client.credentials)
         self._origins = OriginPolicy(names, public_url)
         self._base_path = "/" if public_url is None else public_url.path
@@ -382,10 +382,10 @@ class WebServer:
         match request.method, request.arguments:
             case _, ["session"]:
                 return await self._handle_page_session(exchange, request, cookie, user)
-            case "POST", ["redeem-link"]:
-                return await self._log_in_with_link(exchange, request, cookie)
-            case "POST", ["print-link"] if self._links is not None:
-                self._links.print_link()
+            case "POST", ["redeem-code"]:
+                return await self._log_in_with_code(exchange, request, cookie)
+            case "POST", ["print-code"] if self._codes is not None:
+                self._codes.print_code()
                 return Response(None, HTTPStatus.NO_CONTENT)
             case "GET", ["confirm-login"]:
                 if user is None:
@@ -400,7 +400,7 @@ class WebServer:
     ) -> Response:
         """Handle /status/session: GET returns the current user, POST logs in, and any other method logs out."""
         if request.method == "GET":
-            features = {"studio": self._studio is not None, "links": self._links is not None}
+            features = {"studio": self._studio is not None, "codes": self._codes is not None}
             return build_json_response({"user": user, **features})
         self.sessions.end_session(cookie)
         cookie = _NO_SESSION
@@ -411,16 +411,16 @@ class WebServer:
             cookie = self.sessions.add(session)
         return _build_page_cookie_response(cookie)
 
-    async def _log_in_with_link(self, exchange: Exchange, request: WebRequest, cookie: str) -> Response:
-        """Exchange the secret of a login link for a session, which replaces the session of `cookie`.
+    async def _log_in_with_code(self, exchange: Exchange, request: WebRequest, cookie: str) -> Response:
+        """Exchange the secret of a login code for a session, which replaces the session of `cookie`.
 
-        If the link is invalid, the old session continues, so that opening a link twice does not log its owner out.
+        If the code is invalid, the old session continues, so that entering a code twice does not log its owner out.
         """
-        secret = parse_link_body(await request.read_body())
-        if self._links is None or not self._links.redeem_link(secret):
-            return _refuse_page_request(exchange, "This login link has expired, or was already used.")
+        secret = parse_code_body(await request.read_body())
+        if self._codes is None or not self._codes.redeem_code(secret):
+            return _refuse_page_request(exchange, "This login code is incorrect, has expired, or was already used.")
         try:
-            session = await self._authenticator.log_in_with_token(exchange, self._links.token)
+            session = await self._authenticator.log_in_with_token(exchange, self._codes.token)
         except NotAuthenticated:
             return _refuse_page_request(
                 exchange,
@@ -534,7 +534,7 @@ async def serve_web(
     *,
     credentials: Credentials,
     coordinator: str = "",
-    links: LoginLinks | None = None,
+    codes: LoginCodes | None = None,
     names: frozenset[str] = frozenset(),
     public_url: PublicUrl | None = None,
     studio: Path | None = None,
@@ -552,7 +552,7 @@ async def serve_web(
         stop: set by the caller to shut the server down.
         credentials: this process's credentials. Each user's client uses them with the user's own token.
         coordinator: the coordinator addresses. If empty, the status page shows no backups.
-        links: the login links that the status page accepts, if any.
+        codes: the login codes that the status page accepts, if any.
         names: host names that browsers may use.
         public_url: the address of the status page behind a reverse proxy, if there is one.
         studio: the ZIP archive of OrientDB Studio, or None to disable Studio.
@@ -576,7 +576,7 @@ async def serve_web(
             public_url=public_url,
             studio=files,
             coordinator=coordinator,
-            links=links,
+            codes=codes,
         )
         grpc_server = None
         if grpc:

@@ -278,14 +278,15 @@ def parse_login_body(body: bytes) -> tuple[str, str]:
         raise InvalidRequest(detail="a login requires the `user` and `password` fields") from None
 
 
-def parse_link_body(body: bytes) -> str:
-    """Return the secret from a request to redeem a login link. Raises InvalidRequest if it is missing."""
+def parse_code_body(body: bytes) -> str:
+    """Return the secret from a request to redeem a login code. Raises InvalidRequest if it is missing."""
     try:
         payload: dict[str, str] = decode_submitted_json(body, dict[str, str])
-        return payload["secret"]
+        # A pasted code often includes the indentation or the end of its line.
+        return payload["secret"].strip()
     except InvalidDocument, KeyError:
         # Suppress the cause, because it may contain the secret.
-        raise InvalidRequest(detail="a login with a link requires the `secret` field") from None
+        raise InvalidRequest(detail="a login with a code requires the `secret` field") from None
 
 
 async def list_databases(request: WebRequest) -> dict[str, Any]:

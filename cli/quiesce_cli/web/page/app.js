@@ -11,7 +11,6 @@ import { NodesView } from "./nodes.js";
 import { RepositoriesView } from "./repositories.js";
 import { RestoreView, SnapshotsView } from "./restore.js";
 
-const LOGIN_LINK_PREFIX = "#login=";
 const VIEWS = {
   restore: { title: "Restore", view: RestoreView },
   backups: { title: "Backups", view: BackupsView },
@@ -48,48 +47,58 @@ async function logIn(path, credentials) {
   await fetchJson("confirm-login");
 }
 
-/** Tell a person without a password how to log in. `hasLinks` is true if the server prints login links. */
-function LoginHint({ hasLinks }) {
-  const [result, setResult] = useState("");
-  const printLink = () => fetchJson("print-link", {}).then(
-    () => setResult("Open the newest link in that terminal."),
-    (error) => setResult(error.message),
-  );
-  if (!hasLinks) {
-    return html`<p class="hint">No password? Run <code>quiesce web</code> in a terminal in which your other commands
-      work, and open the link that it prints. Or ask an administrator for a password.</p>`;
-  }
-  return html`
-    <p class="hint">No password? This server can print a login link in the terminal in which it was started.</p>
-    <button type="button" onClick=${printLink}>Print a login link</button>
-    <p role="status"><${Message} text=${result} /></p>`;
-}
-
-/** Ask for a user name and password, create a session, and then call `onLogIn`. */
-function LoginForm({ session, onLogIn }) {
+/** A form that posts its fields to `path` to create a session, and then calls `onLogIn`. */
+function SessionForm({ path, submitText, initialError, onLogIn, children }) {
   const [error, setError] = useState("");
-  const shownError = error || session.loginError;
+  const shownError = error || initialError;
   const [busy, setBusy] = useState(false);
   async function submitForm(event) {
     event.preventDefault();
     setBusy(true);
-    const { user, password } = Object.fromEntries(new FormData(event.target));
     try {
-      await logIn("session", { user, password });
+      await logIn(path, Object.fromEntries(new FormData(event.target)));
       onLogIn();
     } catch (requestError) {
       setError(requestError.message);
       setBusy(false);
     }
   }
-  return html`<main class="log-in"><form onSubmit=${submitForm}>
-    <h1>Quiesce</h1>
-    <label>User<input name="user" autocomplete="username" autocapitalize="off" required autofocus /></label>
-    <label>Password<input name="password" type="password" autocomplete="current-password" required /></label>
+  return html`<form onSubmit=${submitForm}>
+    ${children}
     ${shownError && html`<p role="alert"><${Message} text=${shownError} /></p>`}
-    <button class="primary" type="submit" disabled=${busy}>Log in</button>
-    <${LoginHint} hasLinks=${session.links} />
-  </form></main>`;
+    <button class="primary" type="submit" disabled=${busy}>${submitText}</button>
+  </form>`;
+}
+
+/** Let a person without a password log in with a code from the server's terminal. */
+function CodeForm({ onLogIn }) {
+  const [result, setResult] = useState("");
+  const printCode = () => fetchJson("print-code", {}).then(
+    () => setResult("Paste the newest code from that terminal."),
+    (error) => setResult(error.message),
+  );
+  return html`
+    <p class="hint">No password? This server prints login codes in the terminal in which it was started.</p>
+    <${SessionForm} path="redeem-code" submitText="Use the code" onLogIn=${onLogIn}>
+      <label>Login code<input name="secret" autocomplete="off" autocapitalize="off" required /></label>
+    <//>
+    <button type="button" onClick=${printCode}>Print a new code</button>
+    <p role="status"><${Message} text=${result} /></p>`;
+}
+
+/** Ask for a user name and password, or for a login code if the server prints them. */
+function LoginForm({ session, onLogIn }) {
+  return html`<main class="log-in"><div>
+    <h1>Quiesce</h1>
+    <${SessionForm} path="session" submitText="Log in" initialError=${session.loginError} onLogIn=${onLogIn}>
+      <label>User<input name="user" autocomplete="username" autocapitalize="off" required autofocus /></label>
+      <label>Password<input name="password" type="password" autocomplete="current-password" required /></label>
+    <//>
+    ${session.codes
+      ? html`<${CodeForm} onLogIn=${onLogIn} />`
+      : html`<p class="hint">No password? Run <code>quiesce web</code> in a terminal in which your other commands
+        work, and use the login code that it prints. Or ask an administrator for a password.</p>`}
+  </div></main>`;
 }
 
 /** The conditions that need an operator, one per line, as in `quiesce status`. */
@@ -185,29 +194,13 @@ function Layout({ session, onLogOut }) {
         jobs=${jobs} /></main>`;
 }
 
-/** If the address is a login link, exchange its secret for a session. Return the error message if that fails. */
-async function redeemLoginLink() {
-  if (!location.hash.startsWith(LOGIN_LINK_PREFIX)) return "";
-  const secret = location.hash.slice(LOGIN_LINK_PREFIX.length);
-  // Remove the secret from the address bar and from the tab's history.
-  location.replace("#/backups");
-  return logIn("redeem-link", { secret }).then(() => "", (error) => error.message);
-}
-
 function App() {
   const [session, setSession] = useState();
   async function loadSession() {
-    const linkError = await redeemLoginLink();
-    const loaded = await fetchJson("session").catch((error) => ({ error }));
-    // The error is only of interest if it leaves the user at the login form.
-    setSession(loaded.user === null ? { ...loaded, loginError: linkError } : loaded);
+    setSession(await fetchJson("session").catch((error) => ({ error })));
   }
   useLayoutEffect(() => {
     loadSession();
-    // Pasting a link into a tab that already shows the page does not reload the page.
-    const loadIfLink = () => location.hash.startsWith(LOGIN_LINK_PREFIX) && loadSession();
-    addEventListener("hashchange", loadIfLink);
-    return () => removeEventListener("hashchange", loadIfLink);
   }, []);
   if (session === undefined) return null;
   if (session.error) return html`<main><p role="alert"><${Message} text=${session.error.message} /></p></main>`;

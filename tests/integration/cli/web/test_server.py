@@ -173,7 +173,7 @@ async def test_the_status_page_has_its_own_session(
     assert "chosen-by-another" not in begun.headers["set-cookie"]
     cookie = {"Cookie": begun.headers["set-cookie"].partition(";")[0]}
     session = (await send_request(server, "GET", "/status/session", cookie)).json
-    assert session == {"user": "ada", "studio": False, "links": False}
+    assert session == {"user": "ada", "studio": False, "codes": False}
     assert (await send_request(server, "GET", "/connect/d", cookie)).status == 401
     await send_request(server, "DELETE", "/status/session", cookie)
     assert (await send_request(server, "GET", "/status/session", cookie)).json["user"] is None

@@ -1,4 +1,4 @@
-"""Decides when a command offers login links for the status page, and serves the page for `quiesce up`."""
+"""Decides when a command offers login codes for the status page, and serves the page for `quiesce up`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from quiesce.addresses import is_loopback, join_address
 from quiesce.errors import AddressInUse
 from quiesce.rpc.credentials import Credentials
 from quiesce_cli.terminal.output import Output
-from quiesce_cli.web.login_links import LoginLinks
+from quiesce_cli.web.login_codes import LoginCodes
 from quiesce_core.server.access import is_daemon_token
 from quiesce_core.server.server import open_listening_socket
 from quiesce_node.offline.cluster_layout import ClusterLayout
@@ -23,10 +23,10 @@ _LOCAL_HOST = "127.0.0.1"
 LOCAL_PAGE_PORT = 7180
 
 
-def create_login_links(output: Output, url: str, address: str, credentials: Credentials) -> LoginLinks | None:
-    """Return the login links for the page at `url`, or None if its server, at `address`, must not offer any.
+def create_login_codes(output: Output, url: str, address: str, credentials: Credentials) -> LoginCodes | None:
+    """Return the login codes for the page at `url`, or None if its server, at `address`, must not offer any.
 
-    Links are printed only to a terminal, because pipes and files usually end up in logs that other people can read.
+    Codes are printed only to a terminal, because pipes and files usually end up in logs that other people can read.
     They also require a user's token: a session must never have a daemon's rights, which cannot be revoked.
     """
     token = credentials["token"]
@@ -35,7 +35,7 @@ def create_login_links(output: Output, url: str, address: str, credentials: Cred
         return None
     if output.structured or not output.is_terminal or not is_loopback(address):
         return None
-    return LoginLinks(url, token, output.print_text)
+    return LoginCodes(url, token, output.print_text)
 
 
 def open_local_page_socket() -> socket.socket:
@@ -53,7 +53,7 @@ async def serve_local_page(
     listener: socket.socket,
     layout: ClusterLayout,
     credentials: Credentials,
-    links: LoginLinks | None,
+    codes: LoginCodes | None,
     public_url: PublicUrl | None,
 ) -> None:
     """Serve the status page of a local cluster on `listener`. When cancelled, shut the server down gracefully."""
@@ -74,7 +74,7 @@ async def serve_local_page(
             stop,
             credentials=credentials,
             coordinator=layout.coordinator,
-            links=links,
+            codes=codes,
             public_url=public_url,
         )
     )

@@ -5,7 +5,7 @@ node's data, `certs/` the certificates, and `logs/` the daemons' output. `reposi
 snapshots. `quiesce restore --data` creates a directory with the same structure.
 
 The command also creates an administrator and saves a token in a context, so that the user's other commands and
-applications can use the cluster immediately. It serves the status page itself, with that token for login links.
+applications can use the cluster immediately. It serves the status page itself, with that token for login codes.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from quiesce_cli.context_file import write_contexts
 from quiesce_cli.terminal.child_command import QUIESCE_COMMAND
 from quiesce_cli.terminal.commands.access.administrators import obtain_admin_token
 from quiesce_cli.terminal.commands.cluster.status_page import (
-    create_login_links,
+    create_login_codes,
     open_local_page_socket,
     serve_local_page,
 )
@@ -142,7 +142,7 @@ def start_local_cluster(
     If the directory already contains a cluster, for example a restored one, that cluster is started.
 
     The status page is served at 127.0.0.1:7180, or on a free port if that port is in use. In a terminal, this command
-    prints a link that logs you in to the page once.
+    prints a code that logs you in to the page once.
     """
     output = ctx.find_object(Output) or Output()
     # Other users of this machine must not read the records.
@@ -320,10 +320,10 @@ async def _announce_and_serve_page(
         credentials = get_daemon_credentials() | {"token": context.token}
         if public_url is not None:
             output.print_message(f"The proxy must pass requests on to http://{page_address}")
-        links = create_login_links(output, page_url, page_address, credentials)
-        if links is not None:
-            links.print_link()
-        await serve_local_page(listener, layout, credentials, links, public_url)
+        codes = create_login_codes(output, page_url, page_address, credentials)
+        if codes is not None:
+            codes.print_code()
+        await serve_local_page(listener, layout, credentials, codes, public_url)
 
 
 async def _store_cluster_context(

@@ -92,10 +92,10 @@ def run_web_server(
 
     The status page shows the cluster's nodes, backups and data. The API lets you use OrientDB Studio and other OrientDB
     HTTP clients with the cluster. Log in with the name and password of a cluster user. In a terminal, this command
-    also prints a link that logs you in to the status page once, as the user of your context.
+    also prints a code that logs you in to the status page once, as the user of your context.
     """
     from quiesce.addresses import parse_address
-    from quiesce_cli.terminal.commands.cluster.status_page import create_login_links
+    from quiesce_cli.terminal.commands.cluster.status_page import create_login_codes
     from quiesce_cli.web.connections import create_https_context
     from quiesce_cli.web.server import serve_web
     from quiesce_core.daemon.process import configure_logs
@@ -129,12 +129,12 @@ def run_web_server(
         lines.append("Without --coordinator, the status page shows no backups.")
 
     credentials = find_credentials(cluster)
-    links = create_login_links(output, url, address, credentials)
+    codes = create_login_codes(output, url, address, credentials)
 
     def announce_ready() -> None:
         output.print_result({"address": address, "studio": studio is not None}, "\n".join(lines))
-        if links is not None:
-            links.print_link()
+        if codes is not None:
+            codes.print_code()
 
     async def serve_until_signal() -> None:
         stop = asyncio.Event()
@@ -148,7 +148,7 @@ def run_web_server(
                 stop,
                 credentials=credentials,
                 coordinator=coordinator,
-                links=links,
+                codes=codes,
                 names=frozenset(names),
                 public_url=public_url,
                 studio=studio,

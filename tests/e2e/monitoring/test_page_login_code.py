@@ -1,4 +1,4 @@
-"""`quiesce up` serves the status page, and prints a link that logs its owner in."""
+"""`quiesce up` serves the status page, and prints a code that logs its owner in."""
 
 import asyncio
 import contextlib
@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from playwright.sync_api import expect
+from playwright.sync_api import Page, expect
 
 from dev.harness.cli import quiesce
 from dev.harness.cluster import free_port_range
@@ -79,13 +79,20 @@ def running_up(
         up.kill()
 
 
-def wait_for_link(up: Daemon, number: int) -> str:
-    links = until(lambda: re.findall(r"(http\S+#login=\S+)\s", up.log.read_text())[number - 1 :], 30, "a new link")
-    return str(links[0])
+def wait_for_code(up: Daemon, number: int) -> str:
+    codes = until(
+        lambda: re.findall(r"minutes:\s+([0-9a-f]{32})\s", up.log.read_text())[number - 1 :], 30, "a new code"
+    )
+    return str(codes[0])
+
+
+def submit_code(page: Page, code: str) -> None:
+    page.get_by_label("Login code").fill(code)
+    page.get_by_role("button", name="Use the code").click()
 
 
 @pytest.mark.long
-def test_up_serves_the_page_despite_a_busy_port_and_writes_no_link_to_a_file(
+def test_up_serves_the_page_despite_a_busy_port_and_writes_no_code_to_a_file(
     tmp_path: Path, environment: dict[str, str]
 ) -> None:
     with contextlib.ExitStack() as stack:
@@ -97,7 +104,7 @@ def test_up_serves_the_page_despite_a_busy_port_and_writes_no_link_to_a_file(
         with urllib.request.urlopen(f"http://127.0.0.1:{port}/status/session", timeout=60) as response:
             assert b'"user":null' in response.read()
         assert up.stop() == 0
-    assert "#login" not in up.log.read_text()
+    assert "paste this code" not in up.log.read_text()
     assert "Password for" not in up.log.read_text()
     assert "Traceback" not in up.log.read_text()
 
@@ -125,22 +132,24 @@ def test_up_keeps_running_if_the_coordinator_never_gets_its_lease(tmp_path: Path
 
 
 @pytest.mark.long
-def test_link_logs_its_owner_in_once_and_the_form_offers_a_new_link(
+def test_code_logs_its_owner_in_once_and_the_form_offers_a_new_code(
     tmp_path: Path, environment: dict[str, str]
 ) -> None:
     with running_up(tmp_path, environment, IN_TERMINAL) as up, open_browser() as browser:
-        link = wait_for_link(up, 1)
-        with open_page(browser, link) as page:
+        code = wait_for_code(up, 1)
+        (url,) = re.findall(r"open (http\S+) and paste", up.log.read_text())
+        with open_page(browser, f"{url}#/backups") as page:
+            submit_code(page, code)
             expect(page.get_by_role("button", name="Back up now")).to_be_visible()
             expect(page.locator(".session")).to_contain_text("admin")
-            assert "login" not in page.url
             page.get_by_role("button", name="Log out").click()
             expect(page.get_by_label("Password")).to_be_visible()
 
-        with open_page(browser, link) as page:
+        with open_page(browser, f"{url}#/backups") as page:
+            submit_code(page, code)
             expect(page.get_by_role("alert")).to_contain_text("already used")
-            page.get_by_role("button", name="Print a login link").click()
-            page.goto(wait_for_link(up, 2))
+            page.get_by_role("button", name="Print a new code").click()
+            submit_code(page, wait_for_code(up, 2))
             expect(page.get_by_role("button", name="Back up now")).to_be_visible()
 
             # Logging out left the context's token valid. Unlike a daemon's rights, that token can be revoked.
