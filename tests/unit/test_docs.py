@@ -105,3 +105,25 @@ def test_limits_page_gets_its_values_from_the_code() -> None:
 def test_reference_lists_every_limit() -> None:
     page = render_internal_limits()
     assert [name for name in list_numbers(limits) if f"`{name}`: " not in page] == []
+
+
+# A header or an option whose secret value the shell expands or the reader types.
+_SECRET_ARGUMENT = re.compile(
+    r"""(?:-H|-(?:rpc-|reflect-)?header)[ =]+\\?"authorization:|--from-literal\b|--(?:token|password)[ =]"?\$""",
+    re.IGNORECASE,
+)
+_AUTHORIZATION_ARGUMENT = re.compile(r"(-expand-headers )?-H 'authorization: Bearer (\$\{)?", re.IGNORECASE)
+
+
+def test_no_command_has_a_secret_in_its_arguments() -> None:
+    """Other users of the machine can read a command's arguments with `ps`."""
+    suffixes = {".md", ".py", ".sh", ".go", ".java", ".js", ".yaml", ".txt", ".tpl", ".service"}
+    files = [path for folder in ("examples", "deploy", "dev/demo") for path in (ROOT / folder).rglob("*")]
+    leaks = []
+    for path in {*PAGES, *files}:
+        if path.suffix in suffixes and path.is_file() and "node_modules" not in path.parts:
+            for line in path.read_text().splitlines():
+                is_expanded_by_grpcurl = all(all(groups) for groups in _AUTHORIZATION_ARGUMENT.findall(line))
+                if _SECRET_ARGUMENT.search(line) or not is_expanded_by_grpcurl:
+                    leaks.append(f"{path.relative_to(ROOT)}: {line}")
+    assert leaks == []
