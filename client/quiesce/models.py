@@ -884,6 +884,8 @@ class NodeStatus(Model[node_pb2.NodeStatus], message=node_pb2.NodeStatus):
         state_transfers: ``list[StateTransferStatus]``. The running state transfers of the cluster, as far as this node
             knows.
         replication: ``Replication | None``.
+        promotion_check_overdue: ``bool``. All voters have restarted, and the cluster accepts writes although no
+            coordinator could check in time whether a standby was promoted.
         repair: ``RepairStatus | None``.
         readiness: ``Readiness | None``.
         vote_delay: ``VoteDelay | None``. Unset if the node votes normally.
@@ -935,6 +937,7 @@ class NodeStatus(Model[node_pb2.NodeStatus], message=node_pb2.NodeStatus):
     scrub: ScrubStatus | None
     state_transfers: list[StateTransferStatus]
     replication: Replication | None
+    promotion_check_overdue: bool
     repair: RepairStatus | None
     readiness: Readiness | None
     vote_delay: VoteDelay | None

@@ -121,6 +121,7 @@ from quiesce_node.serving.calls import CLIENT_SERVICES, NODE, RECORDS, ClientCal
 from quiesce_node.serving.control import ServingControl
 from quiesce_node.serving.gate import GateState, ServingGate
 from quiesce_node.serving.leadership import NodeLeadership
+from quiesce_node.serving.promotion_check import PromotionCheck
 from quiesce_node.serving.proposals import LogClock, Proposer
 from quiesce_node.serving.readiness import ReadinessMonitor
 from quiesce_node.state import ReplicatedState, StateHooks
@@ -481,6 +482,7 @@ class RunningNode:
             apply_seconds=self._state.stopwatch.seconds,
             admit_command=self._free_space.admit_command,
             compute_work_limit=self._state.compute_work_limit,
+            promotion_check=PromotionCheck(self._consensus, self._state.store),
         )
         self._trimmer = ChangeLogTrimmer(
             self._consensus,
@@ -714,6 +716,8 @@ class RunningNode:
         node_restore_pb2_grpc.add_NodeRestoreServicer_to_server(self._node_service, server.grpc)
 
     async def _read_replication(self) -> Replication:
+        # Changes to users would be lost after a promotion too.
+        await self._proposals.promotion_check.wait(ELECTION_WAIT_S)
         replication = self._state.store.state.replication
         if replication.role != CLUSTER_ROLE_PRIMARY:
             # Leave the rejection to the leader, because a follower may not have applied a promotion yet.
@@ -806,6 +810,7 @@ class RunningNode:
             self._raise_on_failure(),
             self._deletion.wait_for_deletion(),
             self._serving_control.run(),
+            self._proposals.promotion_check.run(),
             HeapTrimmer().run(),
             self._free_space.run(),
             self._disk_latency.run(),

@@ -25,6 +25,7 @@ class ChangeLog:
     GetReplication = RpcMethod("quiesce.internal.v1.ChangeLog.GetReplication", change_log_pb2.GetReplicationRequest, change_log_pb2.GetReplicationResponse)
     ApplyChanges = RpcMethod("quiesce.internal.v1.ChangeLog.ApplyChanges", change_log_pb2.ApplyChangesRequest, changes_pb2.Replication)
     ChangeRole = RpcMethod("quiesce.internal.v1.ChangeLog.ChangeRole", change_log_pb2.ChangeRoleRequest, changes_pb2.Replication)
+    ConfirmPromotionCheck = RpcMethod("quiesce.internal.v1.ChangeLog.ConfirmPromotionCheck", change_log_pb2.ConfirmPromotionCheckRequest, change_log_pb2.ConfirmPromotionCheckResponse)
 
 
 class Checkpoints:

@@ -181,6 +181,7 @@ class NodeStatus(_message.Message):
     SCRUB_FIELD_NUMBER: _builtins.int
     STATE_TRANSFERS_FIELD_NUMBER: _builtins.int
     REPLICATION_FIELD_NUMBER: _builtins.int
+    PROMOTION_CHECK_OVERDUE_FIELD_NUMBER: _builtins.int
     REPAIR_FIELD_NUMBER: _builtins.int
     READINESS_FIELD_NUMBER: _builtins.int
     VOTE_DELAY_FIELD_NUMBER: _builtins.int
@@ -229,6 +230,10 @@ class NodeStatus(_message.Message):
     """Whether the node is configured for a standby site. Set only while it is waiting for a restore."""
     restoring: _builtins.bool
     """Whether the node is loading a snapshot. Set only in the state AWAITING_RESTORE."""
+    promotion_check_overdue: _builtins.bool
+    """All voters have restarted, and the cluster accepts writes although no coordinator could check in time whether a
+    standby was promoted.
+    """
     data_deleted: _builtins.bool
     """The node's data directory was deleted or moved while it was running. The node no longer takes part in the cluster,
     and answers only stale reads, from the files that it still has open. Stopping it destroys that copy of the data.
@@ -341,6 +346,7 @@ class NodeStatus(_message.Message):
         scrub: Global___ScrubStatus | None = ...,
         state_transfers: _abc.Iterable[Global___StateTransferStatus] | None = ...,
         replication: _changes_pb2.Replication | None = ...,
+        promotion_check_overdue: _builtins.bool = ...,
         repair: Global___RepairStatus | None = ...,
         readiness: Global___Readiness | None = ...,
         vote_delay: Global___VoteDelay | None = ...,
@@ -348,7 +354,7 @@ class NodeStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["backup_lease", b"backup_lease", "change_log", b"change_log", "cluster_level", b"cluster_level", "disk", b"disk", "disk_latency", b"disk_latency", "maintenance_lease", b"maintenance_lease", "readiness", b"readiness", "repair", b"repair", "replication", b"replication", "restored_by", b"restored_by", "scrub", b"scrub", "vote_delay", b"vote_delay"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "applied_index", b"applied_index", "authority_expires_ms", b"authority_expires_ms", "authority_fingerprints", b"authority_fingerprints", "authority_lifetime_ms", b"authority_lifetime_ms", "backup_lease", b"backup_lease", "certificate_expires_ms", b"certificate_expires_ms", "certificate_lifetime_ms", b"certificate_lifetime_ms", "certificate_name", b"certificate_name", "change_log", b"change_log", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "commit_index", b"commit_index", "data_deleted", b"data_deleted", "disk", b"disk", "disk_latency", b"disk_latency", "diverged_nodes", b"diverged_nodes", "first_log_index", b"first_log_index", "has_external_authority", b"has_external_authority", "leader_id", b"leader_id", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "maintenance_lease", b"maintenance_lease", "members", b"members", "node_id", b"node_id", "prepared_cluster_ids", b"prepared_cluster_ids", "readiness", b"readiness", "repair", b"repair", "replication", b"replication", "restored_by", b"restored_by", "restoring", b"restoring", "role", b"role", "sas_token_expires_ms", b"sas_token_expires_ms", "scrub", b"scrub", "serving", b"serving", "staging", b"staging", "standby", b"standby", "state_changes", b"state_changes", "state_transfers", b"state_transfers", "supported_level", b"supported_level", "term", b"term", "version", b"version", "vote_delay", b"vote_delay"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "applied_index", b"applied_index", "authority_expires_ms", b"authority_expires_ms", "authority_fingerprints", b"authority_fingerprints", "authority_lifetime_ms", b"authority_lifetime_ms", "backup_lease", b"backup_lease", "certificate_expires_ms", b"certificate_expires_ms", "certificate_lifetime_ms", b"certificate_lifetime_ms", "certificate_name", b"certificate_name", "change_log", b"change_log", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "commit_index", b"commit_index", "data_deleted", b"data_deleted", "disk", b"disk", "disk_latency", b"disk_latency", "diverged_nodes", b"diverged_nodes", "first_log_index", b"first_log_index", "has_external_authority", b"has_external_authority", "leader_id", b"leader_id", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "maintenance_lease", b"maintenance_lease", "members", b"members", "node_id", b"node_id", "prepared_cluster_ids", b"prepared_cluster_ids", "promotion_check_overdue", b"promotion_check_overdue", "readiness", b"readiness", "repair", b"repair", "replication", b"replication", "restored_by", b"restored_by", "restoring", b"restoring", "role", b"role", "sas_token_expires_ms", b"sas_token_expires_ms", "scrub", b"scrub", "serving", b"serving", "staging", b"staging", "standby", b"standby", "state_changes", b"state_changes", "state_transfers", b"state_transfers", "supported_level", b"supported_level", "term", b"term", "version", b"version", "vote_delay", b"vote_delay"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

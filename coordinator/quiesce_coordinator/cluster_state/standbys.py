@@ -16,6 +16,7 @@ from quiesce_coordinator.cluster_state.documents import CachedDocumentStore, ret
 from quiesce_core.base.unknown_fields.codec import TolerantCodec
 from quiesce_core.base.unknown_fields.shapes import keyed_by
 from quiesce_core.repository.archive.standby_reports import MAX_STANDBYS, StandbyReport
+from quiesce_core.schema.system import STANDBYS
 from quiesce_core.server.daemon_client import DaemonClient
 
 # How often a standby writes its report, and how often the primary reads the reports.
@@ -77,7 +78,7 @@ class StandbyRoster(msgspec.Struct, frozen=True):
         return sorted(reporting + silent[:missing_count], key=lambda standby: standby.report.cluster_id)
 
 
-STANDBY_ROSTERS = JsonDocumentClass("Standbys", TolerantCodec(StandbyRoster), get_key=lambda _: "roster")
+STANDBY_ROSTERS = JsonDocumentClass(STANDBYS, TolerantCodec(StandbyRoster), get_key=lambda _: "roster")
 
 
 class StandbyRosterStore(CachedDocumentStore[StandbyRoster]):

@@ -188,6 +188,10 @@ class ConditionKind(StrEnum):
     # The cluster rejects writes because it was demoted or its standby was promoted. Severity: error. See
     # docs/guide/standby.md.
     CLUSTER_DEMOTED = "cluster-demoted", Topic.MEMBERS
+    # All voters of a cluster with a declared standby have restarted, and no coordinator could read the repositories
+    # within 30 s. The cluster accepts writes, although a standby may have been promoted. Severity: error. See
+    # docs/guide/standby.md.
+    PROMOTION_UNCHECKED = "promotion-unchecked", Topic.MEMBERS
     # A promotion marker has no valid signature, so the cluster ignores it. Severity: error. Subject: repository. See
     # docs/guide/standby.md.
     PROMOTION_UNTRUSTED = "promotion-untrusted", Topic.REPOSITORIES

@@ -127,7 +127,7 @@ def check_demotion(state: HealthState) -> Iterator[Condition]:
     """Yield conditions if this cluster was demoted or replaced, or if fencing has a problem.
 
     A promoted standby fences its old primary by writing a signed promotion marker to the repositories. Fencing fails
-    if the standby cannot write the marker, or if the old primary cannot verify it.
+    if the standby cannot write the marker, or if the old primary cannot read or verify it.
     """
     if successor_id := state.replication.successor_id:
         yield Condition(
@@ -145,6 +145,15 @@ def check_demotion(state: HealthState) -> Iterator[Condition]:
             "The cluster is demoted, so it rejects writes.",
             "Promote the standby, or cancel the demotion.",
             command="quiesce standby cancel-demotion",
+        )
+    elif any(status.promotion_check_overdue for status in state.statuses.values()):
+        yield Condition(
+            Kind.PROMOTION_UNCHECKED,
+            "",
+            _ERROR,
+            "The cluster accepts writes after a restart, although it could not check whether a standby was promoted.",
+            "If a standby was promoted, stop this cluster now. Otherwise, make sure that a coordinator is running and "
+            f"can read all repositories of the continuous backup. See {_GUIDE}",
         )
 
     # Unreadable repositories are reported by another rule.

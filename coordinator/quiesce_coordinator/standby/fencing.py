@@ -1,10 +1,12 @@
 """Fences the old primary after a promotion, so that two clusters do not keep accepting writes.
 
 The promoted standby writes a signed promotion marker to the repositories. The primary polls for markers, and demotes
-itself when it finds a valid one. This cannot stop a primary that has no coordinator, or that cannot reach any of these
+itself when it finds a valid one. After a restart of all its voters, a primary with a declared standby holds back
+writes until such a poll. This cannot stop a primary that has no coordinator, or that cannot reach any of these
 repositories.
 """
 
+import asyncio
 import contextlib
 from collections.abc import Iterator, Sequence
 from functools import partial
@@ -12,7 +14,7 @@ from typing import NamedTuple
 
 import structlog
 
-from quiesce.errors import PromotionNotTrusted, RepositoryFull, RepositoryMissing, RepositoryUnusable
+from quiesce.errors import PromotionNotTrusted, QuiesceError, RepositoryFull, RepositoryMissing, RepositoryUnusable
 from quiesce.internal.v1.change_log_pb2 import ChangeRoleRequest
 from quiesce.records.changes import ChangePosition
 from quiesce.rpc.tls import read_file
@@ -37,6 +39,8 @@ _POLL_INTERVAL_MS = 10_000
 # An idle primary polls less often, because bucket requests cost money and it has no writes to lose.
 _IDLE_POLL_INTERVAL_MS = 600_000
 _POLL_RETRY = RunRetry(first_ms=_POLL_INTERVAL_MS, max_ms=_POLL_INTERVAL_MS)
+# Writes may wait this long if the nodes restart while their coordinator keeps running.
+_RESTART_POLL_INTERVAL_MS = 3_000
 _ANNOUNCE_RETRY = RunRetry(first_ms=2_000, max_ms=30_000)
 
 
@@ -107,9 +111,14 @@ class Fencing:
             key = WorkKey(WorkKind.ANNOUNCE_PROMOTION, name)
             yield WorkItem(key, partial(self.announce_promotion, name), retry=_ANNOUNCE_RETRY)
         policy = find_continuous_policy(policies)
-        if policy is None or policy.is_paused_since_restore:
-            return
-        for name in policy.repositories:
+        names = [] if policy is None or policy.is_paused_since_restore else policy.repositories
+        yield WorkItem(
+            WorkKey(WorkKind.FENCE),
+            partial(self.check_after_restart, names),
+            inputs=names,
+            period_ms=_RESTART_POLL_INTERVAL_MS if names else _POLL_INTERVAL_MS,
+        )
+        for name in names:
             key = WorkKey(WorkKind.FENCE, name)
             run = partial(self.poll_for_promotion, name)
             yield WorkItem(key, run, period_ms=_POLL_INTERVAL_MS, retry=_POLL_RETRY, roles=ARCHIVING_ROLES)
@@ -130,7 +139,30 @@ class Fencing:
             if source.cluster_id and not source.staging:
                 await self._context.repositories.get(name).run(put_marker)
 
-    async def poll_for_promotion(self, name: str) -> None:
+    async def check_after_restart(self, names: Sequence[str]) -> None:
+        """If the nodes wait for a check, poll all of these repositories, and then let the writes proceed.
+
+        Errors are left to the next run. The nodes report a check that is overdue, and those of 0.7.0 need none.
+        """
+
+        async def try_poll(name: str) -> bool:
+            try:
+                await self.poll_for_promotion(name, is_after_restart=True)
+            except WorkPostponed:
+                return False
+            except PromotionNotTrusted:
+                # Anyone who can write backups could have stored that marker, and it has its own condition.
+                pass
+            return True
+
+        try:
+            check_id = await self._admin.confirm_promotion_check()
+            if check_id and all(await asyncio.gather(*map(try_poll, names))):
+                await self._admin.confirm_promotion_check(check_id)
+        except QuiesceError as error:
+            log.debug("could not confirm the promotion check", error=error.message())
+
+    async def poll_for_promotion(self, name: str, *, is_after_restart: bool = False) -> None:
         """Demote this cluster if the repository contains a validly signed promotion marker.
 
         If the cluster is already fenced, copy the marker to the repository instead.
@@ -143,7 +175,11 @@ class Fencing:
             if replication.successor_id:
                 await self._share_marker(name, replication.successor_id)
                 return
-            promotions = await self._read_promotions(name, is_expected=replication.HasField("demoted_at"))
+            if is_after_restart:
+                # Open the repository again, because a directory that is no longer mounted would list no markers.
+                self._last_polls.pop(name, None)
+            is_expected = is_after_restart or replication.HasField("demoted_at")
+            promotions = await self._read_promotions(name, is_expected=is_expected)
             for marker in promotions.values():
                 if marker is not None and _is_trusted(marker, self._context.client.cluster_id or ""):
                     self._obeyed_marker = marker
@@ -183,7 +219,7 @@ class Fencing:
         """Return the promotion markers in a repository by object name, with None for a damaged marker.
 
         To save requests, the read is skipped if a recent poll found nothing and the cluster has had no writes since.
-        `is_expected` forces the read, because a demoted cluster is waiting for a promotion.
+        `is_expected` forces the read, because the cluster is demoted or has restarted.
         """
         client = self._context.client
         handle = self._context.repositories.get(name)

@@ -16,6 +16,8 @@ POLICY_KEY = "name"
 # The class for what the cluster records about each repository, and its key property.
 PROTECTION = "Protection"
 PROTECTION_KEY = "location"
+# The class for the roster of standbys. The nodes read its field `expected`, to decide whether writes must wait.
+STANDBYS = "Standbys"
 # A class without documents. A restore creates it only in a staging cluster.
 STAGING = "Staging"
 

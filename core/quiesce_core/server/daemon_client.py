@@ -239,6 +239,11 @@ class DaemonAdmin(AsyncAdmin):
         """Demote or promote the cluster. Raises RoleChangeRefused."""
         return await self._calls.call_leader(internal_rpc.ChangeLog.ChangeRole.with_request(request))
 
+    async def confirm_promotion_check(self, check_id: int = 0) -> int:
+        """Report that a check for promotion markers has finished. Return the id of the check that is due, or 0."""
+        response = await self._calls.call_leader(internal_rpc.ChangeLog.ConfirmPromotionCheck(check_id=check_id))
+        return response.due_check_id
+
     async def watch_all(
         self, after: WatchToken | None = None, *, with_secrets: bool = False
     ) -> AsyncGenerator[WatchResponse]:

@@ -237,6 +237,14 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
         timeout_s = self._calls.admit_change(context, request)
         return (await self._proposals.propose(timeout_s=timeout_s, change_role=request)).replication
 
+    async def ConfirmPromotionCheck(
+        self, request: change_log_pb2.ConfirmPromotionCheckRequest, context: Context
+    ) -> change_log_pb2.ConfirmPromotionCheckResponse:
+        """Record that a coordinator has looked for promotion markers, and tell it whether it still has to."""
+        self._calls.check_cluster_id(context)
+        due_check_id = self._proposals.promotion_check.confirm(request.check_id)
+        return change_log_pb2.ConfirmPromotionCheckResponse(due_check_id=due_check_id)
+
     async def _await_read_barrier(self, context: Context) -> None:
         self._calls.check_cluster_id(context)
         if self._calls.gate.stopping:

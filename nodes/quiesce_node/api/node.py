@@ -131,6 +131,7 @@ class NodeService(
             diverged_nodes=list_diverged_members(self.state.store.state),
             change_log=build_change_log_status(self.state.store.state.change_log),
             replication=self.state.store.state.replication,
+            promotion_check_overdue=self.proposals.promotion_check.is_overdue,
             scrub=self.get_scrub_status(),
             repair=self.get_repair_status(),
             readiness=self.serving_control.readiness.get_status(),

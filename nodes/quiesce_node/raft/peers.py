@@ -58,6 +58,8 @@ class DiskState(NamedTuple):
     disk_slow: bool = False
     not_ready: bool = False
     preparing_checkpoint: bool = False
+    promotion_unchecked: bool = False
+    holds_writes: bool = False
 
 
 _get_disk_fields = attrgetter(*DiskState._fields)
@@ -114,6 +116,8 @@ class Peers:
         self.disk_state = DiskState()
         # The same as an encoded RaftBatch. Decoding it for each heartbeat is faster than setting its fields.
         self._encoded_disk_state = b""
+        # From the first message on, because a peer would otherwise take this node for checked. See `PromotionCheck`.
+        self.report_disk_state(DiskState(promotion_unchecked=True, holds_writes=True))
         # What the members have reported about their disks.
         self._disk_states: dict[int, DiskState] = {}
         # What this node reports about its store.
@@ -244,8 +248,7 @@ class Peers:
         """
         if node in self.voters:
             self._clocks.record_peer_time(node, clock_ms)
-        disk_state = disk_state or DiskState()
-        if node in self._members and disk_state != self._disk_states.get(node):
+        if disk_state is not None and node in self._members and disk_state != self._disk_states.get(node):
             self._disk_states[node] = disk_state
             self.disks_changed.notify()
         if not address or node == self._node_id:

@@ -25,6 +25,8 @@ from quiesce_core.server.access import CALLER, USER_CALLS, check_not_revoked
 from quiesce_node.levels import set_and_check_level
 from quiesce_node.raft import Consensus
 from quiesce_node.serving.pacing import MAX_OUTCOME_WAIT_S, ProposalPacer, wait_for_proposal
+from quiesce_node.serving.promotion_check import PromotionCheck
+from quiesce_node.state.roles import changes_user_data
 
 # How often the log clock is synchronized with the majority's clocks. In between, it advances on its own.
 _CLOCK_SYNC_INTERVAL_S = 0.05
@@ -99,6 +101,7 @@ class Proposer:
         admit_command: rejects a command that does not fit on the disk, and otherwise sets its space aside. It takes
             the size in bytes, and whether the command may use the disk's reserve.
         compute_work_limit: returns the bound on the apply work of a user's writes.
+        promotion_check: holds back changes to user data after a restart of the whole cluster.
     """
 
     def __init__(
@@ -110,7 +113,9 @@ class Proposer:
         apply_seconds: Mapping[str, float],
         admit_command: Callable[[int, bool], AbstractContextManager[None]],
         compute_work_limit: Callable[[str], int],
+        promotion_check: PromotionCheck,
     ) -> None:
+        self.promotion_check = promotion_check
         self._admit_command = admit_command
         self._compute_work_limit = compute_work_limit
         self.pacer = ProposalPacer(apply_seconds)
@@ -183,6 +188,8 @@ class Proposer:
         """
         proposed = self._build_command(**command)
         self._check_level(proposed)
+        if self.promotion_check.holds_writes and changes_user_data(proposed):
+            await self.promotion_check.wait(timeout_s)
 
         # Backups and the cluster's own `system` database must keep working on a full disk. The sets below contain
         # command names, which are matched against the keys of `command`.
@@ -235,6 +242,8 @@ class Proposer:
             NotLeader, NoLeader, NodeOverloaded, DiskFull, LevelTooLow: nothing was proposed.
             DeadlineExceeded, OutcomeUnknown: the writes may or may not take effect.
         """
+        if self.promotion_check.holds_writes and not is_control:
+            await self.promotion_check.wait(timeout_s)
         header = self._build_command(level=level)
         if level:
             self._check_level(header)

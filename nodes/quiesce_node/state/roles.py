@@ -30,14 +30,23 @@ _DATA_COMMANDS = frozenset(
 )  # fmt: skip
 
 
+def changes_user_data(command: Command) -> bool:
+    """Return whether a command changes the records or the definition of a database other than `system`."""
+    return command.WhichOneof("command") in _DATA_COMMANDS and not _is_for_system(command)
+
+
+def _is_for_system(command: Command) -> bool:
+    return SYSTEM in (command.write.database, command.create_database.name, command.alter_schema.database)
+
+
 def check_role_allows(replication: Replication, command: Command) -> None:
     """Raise ReadOnlyCluster if the cluster's role forbids a command."""
     if replication.role == CLUSTER_ROLE_PRIMARY:
         return
     # The system database is always writable, because the coordinators keep their state in it.
-    if SYSTEM in (command.write.database, command.create_database.name, command.alter_schema.database):
+    if _is_for_system(command):
         return
-    changes_data = command.WhichOneof("command") in _DATA_COMMANDS
+    changes_data = changes_user_data(command)
     if replication.role == CLUSTER_ROLE_STANDBY:
         # A standby cannot enable its change log, which would be missing the changes replayed from the archive.
         if changes_data or command.set_change_log.enabled:

@@ -1068,6 +1068,26 @@ def demote_primary(site: Production) -> Case:
     delete_policy(site)
 
 
+@provokes(ConditionKind.PROMOTION_UNCHECKED, runs_last=True)
+def restart_without_archive(site: Production) -> Case:
+    create_continuous_policy(site, "--repository", LOCAL)
+    site.run("standby", "expect")
+    repository = get_local_repository(site)
+    hidden = repository.rename(repository.with_name("hidden"))
+    nodes = list_daemons(site, "node")
+    for node in nodes:
+        node.stop()
+    for node in nodes:
+        node.start()
+    until(lambda: not site.try_run("databases", "create", "unchecked").code, 120, "writes proceed", every_s=1)
+    yield
+    hidden.rename(repository)
+    yield
+    site.run("standby", "expect", "--count", "0")
+    delete_policy(site)
+    site.run("databases", "drop", "unchecked", "--yes")
+
+
 @provokes(ConditionKind.PROMOTION_UNTRUSTED, LOCAL, runs_last=True)
 def forge_promotion_marker(site: Production) -> Case:
     create_continuous_policy(site, "--repository", LOCAL)

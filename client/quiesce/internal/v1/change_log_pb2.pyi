@@ -430,3 +430,43 @@ class ChangeRoleRequest(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType_change) -> _WhichOneofReturnType_change | None: ...
 
 Global___ChangeRoleRequest: _TypeAlias = ChangeRoleRequest  # noqa: Y015
+
+@_typing.final
+class ConfirmPromotionCheckRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CHECK_ID_FIELD_NUMBER: _builtins.int
+    check_id: _builtins.int
+    """The check that has finished, or 0. The id of another node or process is ignored."""
+    def __init__(
+        self,
+        *,
+        check_id: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_id", b"check_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ConfirmPromotionCheckRequest: _TypeAlias = ConfirmPromotionCheckRequest  # noqa: Y015
+
+@_typing.final
+class ConfirmPromotionCheckResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DUE_CHECK_ID_FIELD_NUMBER: _builtins.int
+    due_check_id: _builtins.int
+    """The check that is still due, or 0 if none is."""
+    def __init__(
+        self,
+        *,
+        due_check_id: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["due_check_id", b"due_check_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ConfirmPromotionCheckResponse: _TypeAlias = ConfirmPromotionCheckResponse  # noqa: Y015

@@ -87,6 +87,11 @@ class ChangeLogStub(object):
                 request_serializer=quiesce_dot_internal_dot_v1_dot_change__log__pb2.ChangeRoleRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_changes__pb2.Replication.FromString,
                 _registered_method=True)
+        self.ConfirmPromotionCheck = channel.unary_unary(
+                '/quiesce.internal.v1.ChangeLog/ConfirmPromotionCheck',
+                request_serializer=quiesce_dot_internal_dot_v1_dot_change__log__pb2.ConfirmPromotionCheckRequest.SerializeToString,
+                response_deserializer=quiesce_dot_internal_dot_v1_dot_change__log__pb2.ConfirmPromotionCheckResponse.FromString,
+                _registered_method=True)
 
 
 class ChangeLogServicer(object):
@@ -170,6 +175,14 @@ class ChangeLogServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ConfirmPromotionCheck(self, request, context):
+        """Leader only. After all voters have restarted, writes wait until a coordinator has looked for promotion markers.
+        The coordinator calls this method before it reads the repositories, to get an id, and again afterwards.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ChangeLogServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -222,6 +235,11 @@ def add_ChangeLogServicer_to_server(servicer, server):
                     servicer.ChangeRole,
                     request_deserializer=quiesce_dot_internal_dot_v1_dot_change__log__pb2.ChangeRoleRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_changes__pb2.Replication.SerializeToString,
+            ),
+            'ConfirmPromotionCheck': grpc.unary_unary_rpc_method_handler(
+                    servicer.ConfirmPromotionCheck,
+                    request_deserializer=quiesce_dot_internal_dot_v1_dot_change__log__pb2.ConfirmPromotionCheckRequest.FromString,
+                    response_serializer=quiesce_dot_internal_dot_v1_dot_change__log__pb2.ConfirmPromotionCheckResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -496,6 +514,33 @@ class ChangeLog(object):
             '/quiesce.internal.v1.ChangeLog/ChangeRole',
             quiesce_dot_internal_dot_v1_dot_change__log__pb2.ChangeRoleRequest.SerializeToString,
             quiesce_dot_v1_dot_changes__pb2.Replication.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ConfirmPromotionCheck(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quiesce.internal.v1.ChangeLog/ConfirmPromotionCheck',
+            quiesce_dot_internal_dot_v1_dot_change__log__pb2.ConfirmPromotionCheckRequest.SerializeToString,
+            quiesce_dot_internal_dot_v1_dot_change__log__pb2.ConfirmPromotionCheckResponse.FromString,
             options,
             channel_credentials,
             insecure,

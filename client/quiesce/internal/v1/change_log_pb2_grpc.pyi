@@ -67,6 +67,10 @@ class ChangeLogStub:
     """
     ChangeRole: _grpc.UnaryUnaryMultiCallable[_change_log_pb2.ChangeRoleRequest, _changes_pb2.Replication]
     """Leader only. Changes the cluster's role. The Standby service calls this method as its last step."""
+    ConfirmPromotionCheck: _grpc.UnaryUnaryMultiCallable[_change_log_pb2.ConfirmPromotionCheckRequest, _change_log_pb2.ConfirmPromotionCheckResponse]
+    """Leader only. After all voters have restarted, writes wait until a coordinator has looked for promotion markers.
+    The coordinator calls this method before it reads the repositories, to get an id, and again afterwards.
+    """
 
 @_typing.type_check_only
 class ChangeLogAsyncStub(ChangeLogStub):
@@ -106,6 +110,10 @@ class ChangeLogAsyncStub(ChangeLogStub):
     """
     ChangeRole: _aio.UnaryUnaryMultiCallable[_change_log_pb2.ChangeRoleRequest, _changes_pb2.Replication]  # type: ignore[assignment]
     """Leader only. Changes the cluster's role. The Standby service calls this method as its last step."""
+    ConfirmPromotionCheck: _aio.UnaryUnaryMultiCallable[_change_log_pb2.ConfirmPromotionCheckRequest, _change_log_pb2.ConfirmPromotionCheckResponse]  # type: ignore[assignment]
+    """Leader only. After all voters have restarted, writes wait until a coordinator has looked for promotion markers.
+    The coordinator calls this method before it reads the repositories, to get an id, and again afterwards.
+    """
 
 class ChangeLogServicer(metaclass=_abc_1.ABCMeta):
     """Lets a coordinator archive the change log, and apply an archive to a standby. Offered by every node. Responses are
@@ -202,5 +210,15 @@ class ChangeLogServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_changes_pb2.Replication, _abc.Awaitable[_changes_pb2.Replication]]:
         """Leader only. Changes the cluster's role. The Standby service calls this method as its last step."""
+
+    @_abc_1.abstractmethod
+    def ConfirmPromotionCheck(
+        self,
+        request: _change_log_pb2.ConfirmPromotionCheckRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_change_log_pb2.ConfirmPromotionCheckResponse, _abc.Awaitable[_change_log_pb2.ConfirmPromotionCheckResponse]]:
+        """Leader only. After all voters have restarted, writes wait until a coordinator has looked for promotion markers.
+        The coordinator calls this method before it reads the repositories, to get an id, and again afterwards.
+        """
 
 def add_ChangeLogServicer_to_server(servicer: ChangeLogServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

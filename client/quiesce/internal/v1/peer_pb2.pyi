@@ -219,6 +219,8 @@ class RaftBatch(_message.Message):
     DISK_SLOW_FIELD_NUMBER: _builtins.int
     NOT_READY_FIELD_NUMBER: _builtins.int
     PREPARING_CHECKPOINT_FIELD_NUMBER: _builtins.int
+    PROMOTION_UNCHECKED_FIELD_NUMBER: _builtins.int
+    HOLDS_WRITES_FIELD_NUMBER: _builtins.int
     REPLICA_FIELD_NUMBER: _builtins.int
     INCOMING_TRANSFER_FIELD_NUMBER: _builtins.int
     clock_ms: _builtins.int
@@ -247,6 +249,10 @@ class RaftBatch(_message.Message):
     """The sender cannot answer reads in time, as in `Readiness`. No other node should be drained."""
     preparing_checkpoint: _builtins.bool
     """The sender is still linking its tables for a backup, so the leader delays the backup's checkpoint command."""
+    promotion_unchecked: _builtins.bool
+    """As far as the sender knows, no coordinator has looked for a promotion marker since all voters restarted."""
+    holds_writes: _builtins.bool
+    """The sender would hold back writes for that check."""
     @_builtins.property
     def messages(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Encoded eraftpb.Message of raft-rs."""
@@ -274,12 +280,14 @@ class RaftBatch(_message.Message):
         disk_slow: _builtins.bool = ...,
         not_ready: _builtins.bool = ...,
         preparing_checkpoint: _builtins.bool = ...,
+        promotion_unchecked: _builtins.bool = ...,
+        holds_writes: _builtins.bool = ...,
         replica: Global___ReplicaReport | None = ...,
         incoming_transfer: _node_pb2.StateTransferStatus | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["incoming_transfer", b"incoming_transfer", "replica", b"replica"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["change_log_limit", b"change_log_limit", "clock_ms", b"clock_ms", "disk_full", b"disk_full", "disk_slow", b"disk_slow", "dropped_databases", b"dropped_databases", "first_log_index", b"first_log_index", "fsync_ms", b"fsync_ms", "incoming_transfer", b"incoming_transfer", "messages", b"messages", "not_ready", b"not_ready", "preparing_checkpoint", b"preparing_checkpoint", "refuses_writes", b"refuses_writes", "replica", b"replica", "reserve_exhausted", b"reserve_exhausted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["change_log_limit", b"change_log_limit", "clock_ms", b"clock_ms", "disk_full", b"disk_full", "disk_slow", b"disk_slow", "dropped_databases", b"dropped_databases", "first_log_index", b"first_log_index", "fsync_ms", b"fsync_ms", "holds_writes", b"holds_writes", "incoming_transfer", b"incoming_transfer", "messages", b"messages", "not_ready", b"not_ready", "preparing_checkpoint", b"preparing_checkpoint", "promotion_unchecked", b"promotion_unchecked", "refuses_writes", b"refuses_writes", "replica", b"replica", "reserve_exhausted", b"reserve_exhausted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
