@@ -78,6 +78,7 @@ class InstantConsensus:
         self.barrier_timer = BarrierTimer()
         self.leader_changed = Notifier()
         self.applied_bytes = 0
+        self.is_withdrawn = False
         self.list_state_transfers = list
 
     @property
