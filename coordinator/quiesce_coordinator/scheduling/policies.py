@@ -102,7 +102,7 @@ class BackupPolicy:
     last_epoch: int = 0
     # When the settings were created or last changed, in Unix milliseconds. 0 if the stored policy has no such time.
     changed_ms: int = 0
-    # Only while `is_paused_since_restore`: the policy was paused in the original cluster too.
+    # Only while `is_paused_since_restore`: an operator has paused the policy too, here or in the original cluster.
     was_paused: bool = False
 
     @classmethod
@@ -229,7 +229,8 @@ class BackupPolicy:
 
     def pause(self, now_ms: int) -> BackupPolicy:
         """Return the policy with its schedule stopped. A running backup continues."""
-        return self.with_runs(RunKind.BACKUP, table=self.backups.table.pause()).with_event(now_ms, "paused")
+        policy = replace(self, was_paused=self.is_paused_since_restore)
+        return policy.with_runs(RunKind.BACKUP, table=self.backups.table.pause()).with_event(now_ms, "paused")
 
     def resume(self, now_ms: int) -> BackupPolicy:
         """Return the policy with its schedule resumed. Runs that became due during the pause do not count as missed."""
