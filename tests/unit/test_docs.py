@@ -109,7 +109,8 @@ def test_reference_lists_every_limit() -> None:
 
 # A header or an option whose secret value the shell expands or the reader types.
 _SECRET_ARGUMENT = re.compile(
-    r"""(?:-H|-(?:rpc-|reflect-)?header)[ =]+\\?"authorization:|--from-literal\b|--(?:token|password)[ =]"?\$""",
+    r"""(?:-H|-(?:rpc-|reflect-)?header)[ =]+\\?"authorization:|--from-literal\b|--(?:token|password)[ =]"?\$"""
+    r"|\bcurl .*(?:--user|-u) \S+:",
     re.IGNORECASE,
 )
 _AUTHORIZATION_ARGUMENT = re.compile(r"(-expand-headers )?-H 'authorization: Bearer (\$\{)?", re.IGNORECASE)
