@@ -67,14 +67,12 @@ async def record_added_members(config: NodeConfig, state: ReplicatedState) -> No
         await asyncio.Event().wait()
     from quiesce_core.repository.storage.waiting import start_in_thread
 
-    addresses_at_start = _list_other_addresses(config, state)
     recorded_addresses = set[str]()
     with subscribe(state.changed) as changes:
         while True:
             while (addresses := _list_other_addresses(config, state)) <= recorded_addresses:
                 await changes.wait()
-            # A repository that is missing after a restart may just not be mounted yet.
-            write = partial(_write_marker, config, addresses, may_create=not addresses_at_start)
+            write = partial(_write_marker, config, addresses)
             warning = "could not record the cluster's members in the repository"
             await retry(partial(start_in_thread, write), QuiesceError, max_pause_s=_MAX_MARKER_PAUSE_S, warning=warning)
             recorded_addresses |= addresses
@@ -99,9 +97,10 @@ def _read_member_addresses(config: NodeConfig) -> set[str]:
     return read_member_addresses(repository.objects, config.cluster_name)
 
 
-def _write_marker(config: NodeConfig, addresses: set[str], *, may_create: bool) -> None:
+def _write_marker(config: NodeConfig, addresses: set[str]) -> None:
     from quiesce_core.repository import open_repository
     from quiesce_core.repository.markers import add_member_addresses
 
-    repository = open_repository(config.repository, create=may_create)
+    # Never create it, because only the coordinator knows its protection, and whether it is just not mounted.
+    repository = open_repository(config.repository)
     add_member_addresses(repository.objects, config.cluster_name, addresses, clock_ms())

@@ -14,6 +14,7 @@ from dev.harness.daemon import Daemon
 from dev.harness.waiting import until
 from quiesce.errors import ClusterAlreadyExists, DirectoryLost
 from quiesce.v1.node_pb2 import SERVING_STATE_CATCHING_UP
+from quiesce_core.repository import open_repository
 from tests.support.e2e.people import contents, make_database
 
 WAITS = "waiting for all initial members"
@@ -104,6 +105,7 @@ def test_two_nodes_with_lost_directories_do_not_bootstrap_new_cluster(cluster: C
 
 def test_sole_initial_member_does_not_create_a_second_cluster(tmp_path: Path) -> None:
     repository = tmp_path / "repository"
+    open_repository(str(repository), create=True)
     cluster = Cluster(tmp_path, size=1, spare=1, node_options={"repository": str(repository)})
     with cluster, cluster.client() as client:
         learner = cluster.joiner(2)
