@@ -29,10 +29,11 @@ class SlowCluster:
         self._applier = asyncio.Lock()
         self._random = Random(1)
 
-    def database(self, _name: str) -> SlowCluster:
+    @property
+    def raw(self) -> SlowCluster:
         return self
 
-    async def write(self, _operations: object) -> None:
+    async def write(self, _database: str, _operations: object) -> None:
         async with asyncio.timeout(TIMEOUT_S):
             while True:
                 with contextlib.suppress(UserThrottled):
