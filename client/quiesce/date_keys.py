@@ -28,7 +28,13 @@ _FAR_WEST_ZONES: dict[str, int | None] = {
 }  # fmt: skip
 # Kwajalein crossed the date line twice. It was at -12 hours between these days.
 _KWAJALEIN_WEST_DAYS = range(-92, 8_633)
-_MAX_EAST_OFFSET_MS = 14 * HOUR_MS
+_MAX_EAST_OFFSET_HOURS = 14
+# OrientDB can also store a DATE as noon. That gives the right day only if the zone is less than 12 hours west of the
+# assumed maximum offset, so the regions in the west have a lower maximum.
+_MAX_OFFSET_HOURS_BY_REGION = {
+    **dict.fromkeys(("Africa", "Arctic", "Atlantic", "Europe"), 6),
+    **dict.fromkeys(("America", "Brazil", "Canada", "Chile", "Mexico", "US"), 0),
+}
 # A key with more DATE fields than this has too many mixed twins to list.
 _MAX_MIXED_DATES = 3
 
@@ -41,7 +47,10 @@ def find_utc_midnight(local_midnight_ms: int, zone_name: str) -> int:
         is_far_west = crossing_day is None or utc_day < crossing_day
     else:
         is_far_west = zone_name in ("Kwajalein", "Pacific/Kwajalein") and utc_day in _KWAJALEIN_WEST_DAYS
-    return (utc_day if is_far_west else (local_midnight_ms + _MAX_EAST_OFFSET_MS) // DAY_MS) * DAY_MS
+    if is_far_west:
+        return utc_day * DAY_MS
+    max_offset_hours = _MAX_OFFSET_HOURS_BY_REGION.get(zone_name.partition("/")[0], _MAX_EAST_OFFSET_HOURS)
+    return (local_midnight_ms + max_offset_hours * HOUR_MS) // DAY_MS * DAY_MS
 
 
 def find_local_midnight(time_ms: int, zone: tzinfo) -> int:

@@ -90,7 +90,9 @@ class AsyncDatabase:
         response = await self._raw.get(self.name, ids, stale=stale, min_index=min_index, timeout_s=timeout_s)
         result = GetResult.from_records(response.index, map(Record.from_proto, response.records))
         if digest := response.value_rules_digest:
-            await self._value_rules.restore_dates(self.name, digest, result.values(), timeout_s)
+            await self._value_rules.restore_dates(
+                self.name, digest, result.values(), timeout_s, stale=stale, min_index=min_index
+            )
         return result
 
     async def get_one(
@@ -175,7 +177,9 @@ class AsyncDatabase:
         result = LookupResult.from_proto(response)
         if digest := response.value_rules_digest:
             records = (record for matches in result for record in matches)
-            await self._value_rules.restore_dates(self.name, digest, records, attempts.timeout_s)
+            await self._value_rules.restore_dates(
+                self.name, digest, records, attempts.timeout_s, stale=stale, min_index=min_index
+            )
         return result
 
     def scan(

@@ -76,6 +76,20 @@ class AsyncRawClient:
         arguments.check_text("name", name, "a database name")
         return await self.calls.call_any_node(rpc.Databases.Get(name=name, max_response_bytes=MESSAGE_BYTES), timeout_s)
 
+    async def get_stale_definition(self, name: str, *, min_index: int, timeout_s: float) -> databases_pb2.Database:
+        """Return the definition as any serving node has it. This opens a view, because `Get` needs a quorum."""
+        request = records_pb2.OpenViewRequest(
+            database=name,
+            consistency=to_read_consistency(stale=True),
+            min_index=min_index,
+            max_response_bytes=MESSAGE_BYTES,
+        )
+        attempts = self.calls.new_retry_state("the read", Idempotency.READ_ONLY, timeout_s)
+        responses = self.calls.stream_with_retries(lambda node: node.records.OpenView, request, attempts)
+        async with contextlib.aclosing(responses):
+            response: records_pb2.OpenViewResponse = await anext(responses)
+        return response.database
+
     async def create_database(
         self, name: str, *, importing: bool = False, request_id: str = ""
     ) -> databases_pb2.Database:

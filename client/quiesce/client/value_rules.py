@@ -13,8 +13,15 @@ from typing import TYPE_CHECKING
 from quiesce import clocks
 from quiesce.client.results import WriteResult
 from quiesce.client.writes import check_batch
-from quiesce.errors import DatabaseImporting, InvalidRequest, StatementNotSupported, UnfitValue, UnknownDatabase
-from quiesce.records import Record, arguments
+from quiesce.errors import (
+    DatabaseImporting,
+    InvalidRequest,
+    ReadTooLarge,
+    StatementNotSupported,
+    UnfitValue,
+    UnknownDatabase,
+)
+from quiesce.records import RID, RawRecord, Record, arguments
 from quiesce.records.record import restore_dates
 from quiesce.records.schema import Schema
 from quiesce.sql.times import contains_time
@@ -45,29 +52,62 @@ class ValueRules:
         operations = arguments.check_list("operations", operations, "operations, such as [create(...)]")
         schema = self.get_last_schema(database)
         try:
-            completed = _complete(operations, schema)
+            completed = await self._complete(database, operations, schema, deadline_s)
         except UnfitValue, StatementNotSupported:
             # The rule that refuses the operations may no longer exist.
             pass
         else:
             try:
                 digest = schema.value_rules_digest
-                return await self._raw.write(database, completed, value_rules_digest=digest, timeout_s=timeout_s)
+                remaining_s = _compute_remaining_s(deadline_s) if schema.completed_classes else timeout_s
+                return await self._raw.write(database, completed, value_rules_digest=digest, timeout_s=remaining_s)
             except InvalidRequest:
                 # The node has other rules, or is too old to compare them. Any other invalid request fails again below.
                 check_batch(operations)
 
         # This schema is read during the call, so the write needs no digest, and frequent changes cannot starve it.
         schema = await self._fetch_schema(database, _compute_remaining_s(deadline_s))
-        return await self._raw.write(
-            database, _complete(operations, schema), timeout_s=_compute_remaining_s(deadline_s)
-        )
+        completed = await self._complete(database, operations, schema, deadline_s)
+        return await self._raw.write(database, completed, timeout_s=_compute_remaining_s(deadline_s))
 
-    async def restore_dates(self, database: str, digest: bytes, records: Iterable[Record], timeout_s: float) -> None:
-        """Turn the local midnights of records into dates. `digest` is from the response that contained them."""
+    async def _complete(
+        self, database: str, operations: Sequence[Operation], schema: Schema, deadline_s: float
+    ) -> Sequence[Operation]:
+        if not schema.completed_classes:
+            return operations
+        # Deferred, because the SQL engine is slow to import.
+        from quiesce.sql.writes.completion import OperationCompleter
+
+        check_batch(operations)
+        completer = OperationCompleter(schema)
+        completed = completer.complete(operations)
+        if not completer.needed_rids:
+            return completed
+        completer.add_stored_records(await self._read_records(database, list(completer.needed_rids), deadline_s))
+        return completer.complete(operations)
+
+    async def _read_records(self, database: str, rids: Sequence[RID], deadline_s: float) -> list[RawRecord]:
+        try:
+            response = await self._raw.get(database, rids, timeout_s=_compute_remaining_s(deadline_s))
+        except ReadTooLarge:
+            if len(rids) == 1:
+                raise
+            halves = (rids[: len(rids) // 2], rids[len(rids) // 2 :])
+            return [record for half in halves for record in await self._read_records(database, half, deadline_s)]
+        return list(map(RawRecord.from_proto, response.records))
+
+    async def restore_dates(
+        self, database: str, digest: bytes, records: Iterable[Record], timeout_s: float, *, stale: bool, min_index: int
+    ) -> None:
+        """Turn the local midnights of records into dates. The other arguments are from the read that returned them."""
         schema = self.get_last_schema(database)
         if schema.value_rules_digest != digest:
-            schema = await self._fetch_schema(database, timeout_s)
+            records = list(filter(contains_time, records))
+            if records and stale:
+                definition = await self._raw.get_stale_definition(database, min_index=min_index, timeout_s=timeout_s)
+                schema = self._cache_schema(database, definition)
+            elif records:
+                schema = await self._fetch_schema(database, timeout_s)
         for record in records:
             restore_dates(record, schema)
 
@@ -98,23 +138,16 @@ class ValueRules:
             return self.get_last_schema(database)
 
     async def _fetch_schema(self, database: str, timeout_s: float | None) -> Schema:
-        schema = Schema(await self._raw.get_definition(database, timeout_s=timeout_s))
+        return self._cache_schema(database, await self._raw.get_definition(database, timeout_s=timeout_s))
+
+    def _cache_schema(self, database: str, definition: Database) -> Schema:
+        schema = Schema(definition)
         self._schemas.pop(database, None)
         if schema.value_rules_digest != _SCHEMA_WITHOUT_RULES.value_rules_digest:
             self._schemas[database] = schema
         if len(self._schemas) > _MAX_CACHED_SCHEMAS:
             del self._schemas[next(iter(self._schemas))]
         return schema
-
-
-def _complete(operations: Sequence[Operation], schema: Schema) -> Sequence[Operation]:
-    if not schema.completed_classes:
-        return operations
-    # Deferred, because the SQL engine is slow to import.
-    from quiesce.sql.writes.completion import complete_operations
-
-    check_batch(operations)
-    return complete_operations(operations, schema)
 
 
 def _compute_remaining_s(deadline_s: float) -> float:

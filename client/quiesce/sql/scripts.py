@@ -78,7 +78,7 @@ from quiesce.sql.syntax import (
 from quiesce.sql.transactions import StagedTransaction, build_schema_statement_error
 from quiesce.sql.variables import Variable, bind_variables, find_variable_names, walk_syntax_tree
 from quiesce.sql.writes.changes import StatementProgress
-from quiesce.sql.writes.completion import complete_operations
+from quiesce.sql.writes.completion import OperationCompleter
 from quiesce.sql.writes.operations import OperationPlan
 from quiesce.sql.writes.upserts import KeyConflicts
 from quiesce.unicode import to_lower_case
@@ -327,7 +327,12 @@ class ScriptSession:
             staged = transaction.staged
             with staged.savepoint():
                 with staged.open_view() as view:
-                    plan = OperationPlan(view, complete_operations(operations, view.schema))
+                    completer = OperationCompleter(view.schema)
+                    completed = completer.complete(operations)
+                    if completer.needed_rids:
+                        completer.add_stored_records(view.get(list(completer.needed_rids)))
+                        completed = completer.complete(operations)
+                    plan = OperationPlan(view, completed)
                 staged.write_records(plan.writes, statement_id=0)
                 # Resolve edge endpoints afterwards, because a key may refer to a vertex that was just created.
                 with staged.open_view() as view:

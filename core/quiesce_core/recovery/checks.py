@@ -15,7 +15,7 @@ from itertools import islice
 from quiesce.errors import ConstraintViolated, InvalidDocument, RecoveryTooLarge
 from quiesce.indexing import build_index_entries, decode_key, plan_index
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, RECORD_BYTES, RECOVERY_KEY_HANDOVERS, STORED_KEYS_WORK
-from quiesce.records import RID, RawRecord, RecordKind
+from quiesce.records import RID, RawRecord, Record, RecordKind
 from quiesce.unicode import to_lower_case
 from quiesce.v1.recovery_job_pb2 import RECORD_ACTION_RELINK, RECORD_ACTION_REVERT
 from quiesce_core.recovery.attempt import RecoveryAttempt
@@ -106,7 +106,7 @@ class DraftChecker:
         vertex.replace_bags(None if before is None else MutableVertex(before, graph))
         try:
             values = plan.read_fields(vertex.encode(None))[1]
-            check_constraints(plan.constraints, values, plan.field_positions)
+            check_constraints(plan.constraints, values, plan.field_positions, self._schema.time_zone_name)
         except ConstraintViolated as error:
             detail = "property `{property}` needs its edges in the same write, but the recovery takes several writes"
             self._add_obstacle(after.rid, detail.format_map(error.fields))
@@ -217,14 +217,15 @@ class DraftChecker:
             # No rule applies: there is no class, the class has no indexed or constrained fields, or this is a blob.
             return
         positions = class_rules.field_positions
+        zone_name = self._schema.time_zone_name
         old_values = None if before is None else class_rules.read_fields(before.body)[1]
         new_values = None if after is None else class_rules.read_fields(after.body)[1]
 
         try:
             if new_values is not None:
-                check_constraints(class_rules.constraints, new_values, positions)
+                check_constraints(class_rules.constraints, new_values, positions, zone_name)
             if new_values is not None and old_values is not None:
-                check_read_only_unchanged(class_rules.constraints, old_values, new_values, positions)
+                check_read_only_unchanged(class_rules.constraints, old_values, new_values, positions, zone_name)
         except ConstraintViolated as error:
             # Adding a constraint does not check the existing records, so an old value may always have violated it.
             detail = (
@@ -263,16 +264,25 @@ class DraftChecker:
             keys = [decode_key(index.fields, key[len(index.prefix) :])[0] for key, _ in claims]
             holders_per_key = await self._live.client.database(live.name).lookup(index_name, keys)
             answers = list(zip(claims, holders_per_key, strict=True))
-            for (_, rid), holders in answers:
-                # An undo can take a subclass out of the index before it writes, which releases the keys of its records.
-                if holders and self._is_in_index(holders[0].rid, index_name):
-                    self._refuse_claim(rid, index_name, holders[0].rid)
+            for (key, rid), holders in answers:
+                for holder in holders:
+                    if self._holds_key(holder, index_name, key):
+                        self._refuse_claim(rid, index_name, holder.rid)
             # Retry the keys whose result was cut off. This terminates, because a response never omits all records.
             claims = [claim for claim, holders in answers if holders.truncated and not holders]
 
-    def _is_in_index(self, rid: RID, index_name: str) -> bool:
-        plan = self._schema.get_cluster_plan(rid.cluster)
-        return plan is not None and any(index.name == index_name for index in plan.indexes)
+    def _holds_key(self, record: Record, index_name: str, key: bytes) -> bool:
+        """Return whether a record that a lookup has found will occupy exactly this key of a unique index.
+
+        A lookup also finds the twins of a key (see `quiesce.date_keys`), which do not block a recovery. And an undo can
+        take a subclass out of the index before it writes, which releases the keys of its records.
+        """
+        plan = self._schema.get_cluster_plan(record.rid.cluster)
+        if plan is None or plan.read_fields is None:
+            return False
+        values = plan.read_fields(record.body)[1]
+        indexes = (index for index in plan.indexes if index.name == index_name)
+        return any(key in build_index_entries(index, values, plan.field_positions, _RID_BYTES, "") for index in indexes)
 
 
 def find_strong_components(successors: Mapping[RID, Sequence[RID]]) -> Iterator[list[RID]]:

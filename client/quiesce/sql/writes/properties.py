@@ -95,6 +95,11 @@ class PropertyConverter:
         with _explain_unfit_value(value, f"an item of the {declared.type} property {declared.name}"):
             return self._convert_to_item(value, declared)
 
+    def convert_date(self, value: Any) -> Any:
+        """Return the value to store as a DATE."""
+        with _explain_unfit_value(value, "DATE"):
+            return self._convert_to_type(value, "DATE", "")
+
     def _convert_to_property(self, value: Any, declared: PropertyDefinition) -> Any:
         type_name = declared.type.upper()
         if type_name in _COLLECTION_BUILDERS:

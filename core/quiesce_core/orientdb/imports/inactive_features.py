@@ -118,7 +118,8 @@ def _describe_time_zone(plan: ImportPlan, schema: Schema) -> Iterator[str]:
         if has_zone and plan.zones.source != plan.zones.target:
             yield "a merge does not change the time zone of the database"
     elif has_zone:
-        if bounded := [name for name, declared in time_properties.items() if declared.min or declared.max]:
+        datetimes = {name: declared for name, declared in time_properties.items() if declared.type.upper() != "DATE"}
+        if bounded := [name for name, declared in datetimes.items() if declared.min or declared.max]:
             yield f"MIN and MAX of {_join_names(bounded)} are interpreted in UTC, not in the database's time zone"
     elif time_properties and plan.zones.is_assumed:
         yield "SQL reads and shows times in UTC. If the database used a different time zone, import it with --time-zone"

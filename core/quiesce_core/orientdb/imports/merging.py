@@ -202,7 +202,7 @@ class DatabaseMerge:
             validate_and_read_class(record.body, where)
             try:
                 _, values = rules.read_fields(record.body)
-                check_constraints(rules.constraints, values, rules.field_positions)
+                check_constraints(rules.constraints, values, rules.field_positions, self._existing.time_zone_name)
             except ConstraintViolated as error:
                 detail = "property `{property}` of class `{class_name}`: {detail}".format_map(error.fields)
                 raise InvalidDocument(where=where, detail=detail) from None

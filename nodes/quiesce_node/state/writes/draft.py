@@ -3,7 +3,7 @@
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from quiesce.date_keys import find_utc_midnight, list_utc_twins
+from quiesce.date_keys import list_utc_twins
 from quiesce.errors import DatabaseImporting, InvalidRequest, StaleVersion, UnknownRecord, UnknownRecordCluster
 from quiesce.indexing import IndexPlan, build_index_entries
 from quiesce_core.schema.compiled_schema import ClassPlan, CompiledSchema
@@ -99,22 +99,12 @@ class WriteDraft:
         if not constraints:
             return
         self.budget.pay_for_constraints(plan.prices, values)
-        check_constraints(constraints, values, plan.field_positions)
+        zone_name = self.schema.time_zone_name if self.has_twin_dates else "UTC"
+        check_constraints(constraints, values, plan.field_positions, zone_name)
         if old_values is not None:
-            if self.has_twin_dates:
-                constraints = [rule for rule in constraints if not self._keeps_day(plan, rule, old_values, values)]
             check_read_only_unchanged(
-                constraints, old_values, values, plan.field_positions, self.budget.pay_for_respelling
+                constraints, old_values, values, plan.field_positions, zone_name, self.budget.pay_for_respelling
             )
-
-    def _keeps_day(
-        self, plan: ClassPlan, constraint: Constraint, old_values: tuple[Any, ...], values: tuple[Any, ...]
-    ) -> bool:
-        """Return whether an update only moves a DATE from midnight in UTC to midnight in the database's zone."""
-        position = plan.field_positions[constraint.name]
-        if constraint.type != "DATE" or type(values[position]) is not int:
-            return False
-        return bool(old_values[position] == find_utc_midnight(values[position], self.schema.time_zone_name))
 
     def check_unsupported_patterns(self, plan: ClassPlan, body: bytes, old_body: bytes | None) -> None:
         """Refuse a new or changed string in a property whose regexp cannot be evaluated. Raises ConstraintViolated."""

@@ -12,6 +12,7 @@ import pytest
 
 from quiesce import Key, Record, create, create_edge, delete, errors, expect_free_key, update
 from quiesce.client import Database
+from quiesce.client.raw import AsyncRawClient
 from quiesce.date_keys import find_local_midnight, find_utc_midnight
 from quiesce.records import Document
 from quiesce.text import DAY_MS
@@ -21,6 +22,7 @@ from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce_cli.web.server import WebServer
 from tests.support.cluster import InProcessCluster
 from tests.support.cluster.database import NAME, SqlDatabase
+from tests.support.cluster.log import InstantConsensus
 from tests.support.nodes import entries
 from tests.support.tools.asgi import LOGGED_IN, AsgiResponse, send_request
 
@@ -155,6 +157,77 @@ def test_time_of_day_is_dropped_from_a_new_date_but_kept_in_a_stored_one(site: S
     site.database.write([update(old.rid, old)])
     site.write({"day": evening})
     assert [event["day"] for event in site.database.scan(class_name="Event")] == [evening, DAY]
+
+
+@pytest.mark.parametrize("zone", ["UTC", "Europe/Rome"])
+def test_update_keeps_nested_values(site: Site, zone: str) -> None:
+    noon = datetime(2020, 7, 1, 10, tzinfo=UTC)
+    fields = {
+        "status": "old",
+        "holidays": [noon, "unknown"],
+        "address": Document({"@class": "Address", "since": noon}),
+        "others": {"first": [Document({"@class": "Address", "since": DAY})]},
+    }
+    [written] = site.sql.write([create(fields, class_name="Event")])
+    site.database.change(written.rid, lambda event: {**event, "status": "seen"})
+    site.database.run_transaction(lambda tx: tx.write([update(written.rid, tx.get_one(written.rid))]))
+    assert site.database.get_one(written.rid).document() == {"@class": "Event", **fields, "status": "seen"}
+    midnight_ms = find_local_midnight((DAY - date(1970, 1, 1)).days * DAY_MS, ZoneInfo(zone))
+    assert b"%d" % midnight_ms in site.database.get_one(written.rid).body
+
+
+@pytest.mark.parametrize("zone", ["UTC", "Europe/Rome"])
+def test_update_drops_a_new_time_of_day(site: Site) -> None:
+    database = site.database
+    site.write({"day": DAY})
+    other = site.write_as_old_client(date(2020, 1, 1))
+    morning = datetime(2020, 7, 2, 10, tzinfo=UTC)
+    for write in (database.write, lambda operations: database.run_transaction(lambda tx: tx.write(operations))):
+        with pytest.raises(errors.DuplicateKey):
+            write([update(other.rid, {**other.document(), "day": morning})])
+        write([update(other.rid, {**other.document(), "holidays": [morning, "2020-07-02"]})])
+        assert database.get_one(other.rid)["holidays"] == [DAY, DAY]
+
+
+@pytest.mark.parametrize("zone", ["Europe/Rome"])
+def test_stale_read_of_a_date_needs_no_quorum(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def fail(*_: object, **_options: object) -> None:
+        raise errors.NoLeader
+
+    site.insert({"day": DAY})
+    [event] = site.database.scan(class_name="Event")
+    [undated] = site.sql.write([create({}, class_name="Address")])
+    monkeypatch.setattr(AsyncRawClient, "get_definition", fail)
+    monkeypatch.setattr(InstantConsensus, "await_read_barrier", fail)
+    for read in (
+        lambda database: database.get_one(event.rid, stale=True),
+        lambda database: database.lookup("Event.day", [[DAY]], stale=True)[0][0],
+        lambda database: list(database.scan(class_name="Event", stale=True)).pop(),
+    ):
+        with site.sql.cluster.client(timeout_s=10) as client:
+            assert read(client.database(NAME))["day"] == DAY
+
+    monkeypatch.undo()
+    monkeypatch.setattr(AsyncRawClient, "get_definition", fail)
+    with site.sql.cluster.client() as client:
+        assert client.database(NAME).get_one(undated.rid) is not None
+
+
+@pytest.mark.parametrize("zone", ["Europe/Rome", "America/New_York"])
+def test_date_at_noon_does_not_collide_with_the_next_day(site: Site, zone: str) -> None:
+    site.write_as_old_client(DAY)
+    site.write_as_old_client(datetime(2020, 7, 1, 12, tzinfo=ZoneInfo(zone)))
+
+
+@pytest.mark.parametrize("zone", ["Europe/Rome", "America/Sao_Paulo", "Pacific/Auckland", "Pacific/Honolulu"])
+def test_bounds_of_a_date_are_calendar_days(site: Site) -> None:
+    site.sql.run("ALTER PROPERTY Event.day MIN '2020-01-01'", "ALTER PROPERTY Event.day MAX '2020-12-31'")
+    for day in (date(2020, 1, 1), date(2020, 12, 31)):
+        site.write({"day": day})
+    for day in (date(2019, 12, 31), date(2021, 1, 1)):
+        for route in (site.write, site.insert):
+            with pytest.raises(errors.ConstraintViolated):
+                route({"day": day})
 
 
 @pytest.mark.parametrize("zone", ["UTC"])

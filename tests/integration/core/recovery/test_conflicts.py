@@ -1,6 +1,7 @@
 """Undos and recoveries of a database that is in use: conflicts, contention, interruptions and scripts."""
 
 from collections.abc import Callable
+from datetime import date
 from functools import partial
 from typing import Any
 
@@ -87,6 +88,35 @@ def test_a_conflict_fails_the_undo_or_is_listed(
     assert to_json_form(result.recovery.report.part)["skipped_records"][0]["id"] == str(skipped[0])
     assert (site.get(skipped), site.read(ADA)["age"], site.find_problems()) == ([], 30, set())
     assert site.read_all().keys() >= live.keys()
+
+
+def add_unique_birthday(site: ArchivedSite) -> None:
+    """Store Ada's birthday as a client up to 0.7.0 did, in a database outside UTC."""
+    site.set_time_zone("Europe/Rome")
+    for rid, day in ((ADA, 1), (BOB, 2), (CY, 3)):
+        site.write([update(rid, {**site.read(rid), "born": date(2020, 7, day)})])
+    site.sql("CREATE PROPERTY Person.born DATE", "CREATE INDEX Person.born ON Person (born) UNIQUE")
+
+
+@pytest.mark.parametrize("constraint", ["NOTNULL true", "READONLY true"])
+def test_undo_moves_a_unique_date_back_to_utc_midnight(site: ArchivedSite, constraint: str) -> None:
+    add_unique_birthday(site)
+    site.sql(f"ALTER PROPERTY Person.born {constraint}")
+    before = read_documents(site)
+    wrong = site.run(f"UPDATE {ADA} SET born = '2020-07-01'")
+    assert read_documents(site) != before
+    site.undo(wrong)
+    assert read_documents(site) == before
+
+
+def test_undo_restores_a_date_beside_its_twin_and_on_its_bound(site: ArchivedSite) -> None:
+    add_unique_birthday(site)
+    site.sql("ALTER PROPERTY Person.born MIN '2020-07-01'", f"UPDATE {ADA} SET born = '2020-07-01'")
+    site.write([update(CY, {**site.read(CY), "born": date(2020, 7, 1)})])
+    before = read_documents(site)
+    for rid in (CY, ADA):
+        site.undo(site.run(f"DELETE VERTEX {rid}"))
+        assert read_documents(site) == before
 
 
 def test_unique_key_conflict_skips_only_its_field_and_dependent_keys(site: ArchivedSite) -> None:

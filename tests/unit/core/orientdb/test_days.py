@@ -10,6 +10,7 @@ import pytest
 
 from quiesce.errors import DuplicateKeyInExport, TimeZoneRequired
 from quiesce.records.schema import Schema
+from quiesce.v1.databases_pb2 import SchemaChange
 from quiesce_cli.terminal.main import run
 from quiesce_cli.web.server import WebServer
 from quiesce_core.orientdb import ImportOptions, ImportReport, export_database, import_database
@@ -135,6 +136,15 @@ async def test_merged_date_collides_with_the_same_day(site: Site) -> None:
     await site.cluster.async_client.database("x").create_index("A", ["day"], unique=True)
     with pytest.raises(DuplicateKeyInExport):
         await site.load([{"day": to_ms("2020-07-02", ROME)}], merge=True, time_zone=ROME)
+
+
+async def test_merged_date_may_equal_its_minimum(site: Site) -> None:
+    await site.load([], time_zone=ROME)
+    minimum = {"class_name": "Base", "property": {"name": "born", "type": "DATE", "min": "2020-07-02"}}
+    await site.cluster.async_client.raw.alter_schema("x", [SchemaChange(create_property=minimum)])
+    write_export(site.path, build_record_json(14, 0, born=to_ms("2020-07-02", ROME)), sections=())
+    await site.load(None, merge=True, time_zone=ROME)
+    assert len(site.read()) == 1
 
 
 def test_command_names_the_option(site: Site, capsys: pytest.CaptureFixture[str]) -> None:
