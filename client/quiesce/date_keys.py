@@ -7,10 +7,9 @@ UTC instead. Those records stay as they are, so one day can have two index keys,
 import itertools
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import tzinfo
+from datetime import UTC, datetime, timedelta, tzinfo
 
 from quiesce.indexing import IndexPlan, decode_key, encode_value
-from quiesce.records.encoding import EPOCH, MILLISECOND
 from quiesce.records.schema import Schema
 from quiesce.text import DAY_MS, HOUR_MS
 
@@ -57,7 +56,8 @@ def find_local_midnight(time_ms: int, zone: tzinfo) -> int:
     """Convert midnight in UTC to the start of the same day in a zone. Any other time is returned unchanged."""
     if time_ms % DAY_MS == 0:
         with suppress(OverflowError):
-            return ((EPOCH + time_ms * MILLISECOND).replace(tzinfo=zone) - EPOCH) // MILLISECOND
+            midnight = datetime(1970, 1, 1, tzinfo=zone) + timedelta(milliseconds=time_ms)
+            return (midnight - datetime(1970, 1, 1, tzinfo=UTC)) // timedelta(milliseconds=1)
     return time_ms
 
 

@@ -12,7 +12,7 @@ import msgspec
 
 from quiesce.caching import cached_attribute
 from quiesce.errors import InvalidRequest, UnknownClass, UnknownIndex, UnknownRecordCluster
-from quiesce.unicode import to_lower_case
+from quiesce.unicode import to_lower_case, to_upper_case
 from quiesce.v1.databases_pb2 import ClassDefinition, Database, IndexDefinition, PropertyDefinition, RecordCluster
 
 # The key in Database.preserved that stores the time zone name as a JSON string. The default is UTC.
@@ -95,11 +95,11 @@ class Schema:
         for name, definition in self.classes.items():
             for declared in definition.properties:
                 if declared.HasField("default_value") or "DATE" in (
-                    declared.type.upper(),
-                    declared.linked_type.upper(),
+                    to_upper_case(declared.type),
+                    to_upper_case(declared.linked_type),
                 ):
                     frontier.add(name)
-                elif declared.type.upper().startswith("EMBEDDED"):
+                elif to_upper_case(declared.type).startswith("EMBEDDED"):
                     embedding_classes.setdefault(to_lower_case(declared.linked_class), []).append(name)
         names: set[str] = set()
         while frontier:
