@@ -14,8 +14,8 @@ _REPAIR_REMEDY = f"Check its disk. If the automatic repair is stuck, fix the cau
 
 _DELETION_RUNBOOK = "docs/runbooks/node-lost.md#a-data-directory-was-deleted"
 _RESCUE_REMEDY = (
-    "A running node may have the last copy of the data, which is lost when it stops. First save each database with "
-    f"`quiesce export NAME --rescue`. See {_DELETION_RUNBOOK}"
+    "A running node may have the last copy of the data, which is lost when it stops. First export each database with "
+    f"the option --rescue. See {_DELETION_RUNBOOK}"
 )
 
 
