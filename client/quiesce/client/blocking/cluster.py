@@ -1425,6 +1425,10 @@ class RawClient(base.RawClientBase):
         """Return the record clusters, classes and indexes of a database."""
         return self._thread.run(self._async_client.get_definition(name, timeout_s=timeout_s))
 
+    def get_stale_definition(self, name: str, *, min_index: int, timeout_s: float) -> databases_pb2.Database:
+        """Return the definition as any serving node has it. This opens a view, because `Get` needs a quorum."""
+        return self._thread.run(self._async_client.get_stale_definition(name, min_index=min_index, timeout_s=timeout_s))
+
     def create_database(self, name: str, *, importing: bool = False, request_id: str = "") -> databases_pb2.Database:
         """Create a database. With `importing`, the database stays hidden until `publish_database`.
 
