@@ -50,11 +50,9 @@ def _build_flag[Decorated: Callable[..., Any]](
 def apply_flags[Options](options: Options, flag_values: Mapping[str, Any]) -> Options:
     """Return a copy of `options`, overridden by the flags that the user specified."""
     changes: dict[str, Any] = {}
-    for name, _, option in list_declared_options(type(options)):
+    for name, _, _ in list_declared_options(type(options)):
         value = flag_values.get(name)
         if value in (None, ()):
             continue
         changes[name] = frozenset(value) if isinstance(value, tuple) else value
-        if option.syntax_marker:
-            changes[option.syntax_marker] = False
     return replace(options, **changes)  # type: ignore[type-var]

@@ -28,11 +28,16 @@ from quiesce_core.orientdb.imports.check import KeyConflict
 from quiesce_core.orientdb.imports.report import ImportProgress
 from quiesce_core.orientdb.options import ImportOptions, list_declared_options
 from quiesce_core.orientdb.survey import SkippedRecord
+from quiesce_core.schema.class_filter import ExactNames
+
+# The lists that can be `ExactNames`, each with the field of ImportSettings that says so.
+_EXACT_FLAGS = {"include_classes": "exact_includes", "exclude_classes": "exact_excludes"}
 
 
 def import_options_to_message(options: ImportOptions) -> ImportSettings:
     """Convert import options to a protobuf message with the same field names."""
-    values = {name: getattr(options, name) for name in ImportSettings.DESCRIPTOR.fields_by_name}
+    values = {name: getattr(options, name) for name, _, _ in list_declared_options(ImportOptions)}
+    values |= {flag: isinstance(values[name], ExactNames) for name, flag in _EXACT_FLAGS.items()}
     lists: dict[str, Any] = {name: sorted(value) for name, value in values.items() if isinstance(value, frozenset)}
     return ImportSettings(**values | lists)
 
@@ -53,6 +58,9 @@ def import_options_from_message(settings: ImportSettings) -> ImportOptions:
     lists: dict[str, Any] = {
         name: frozenset(value) for name, value in values.items() if not isinstance(value, bool | str)
     }
+    for name, flag in _EXACT_FLAGS.items():
+        if values.pop(flag, False) and name in lists:
+            lists[name] = ExactNames(lists[name])
     return ImportOptions(**values | lists)
 
 

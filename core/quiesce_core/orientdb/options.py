@@ -13,7 +13,7 @@ from typing import Any, Final
 from quiesce.errors import InvalidOption
 from quiesce.records.schema import Schema
 from quiesce.unicode import to_lower_case
-from quiesce_core.schema.class_filter import ClassFilter
+from quiesce_core.schema.class_filter import ClassFilter, ExactNames
 
 _BOOLEANS = {"true": True, "false": False}
 
@@ -25,12 +25,12 @@ def parse_bool(text: str) -> bool:
     return _BOOLEANS[to_lower_case(text)]
 
 
-def parse_name_list(text: str) -> frozenset[str]:
-    """Parse a list of names separated by spaces or commas. Raises ValueError if the list is empty."""
+def parse_name_list(text: str) -> ExactNames:
+    """Parse OrientDB's list of names, separated by spaces or commas. Raises ValueError if the list is empty."""
     names = frozenset(re.split(r"[\s,]+", text.strip())) - {""}
     if not names:
         raise ValueError("specify at least one name")
-    return names
+    return ExactNames(names)
 
 
 def build_range_parser(allowed: range) -> Callable[[str], int]:
@@ -61,8 +61,6 @@ class OptionSpec:
     implies: Mapping[str, Any]
     # Only `--help-all` lists the flag.
     advanced: bool
-    # If the option means something else in OrientDB's syntax: the field that this syntax sets, and the flag clears.
-    syntax_marker: str
 
 
 _BETWEEN_WORDS: Final = re.compile(r"(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
@@ -78,7 +76,6 @@ def declare_option(
     metavar: str = "BOOL",
     implies: Mapping[str, Any] | None = None,
     advanced: bool = False,
-    syntax_marker: str = "",
 ) -> Any:
     """Declare a dataclass field that users can set. See `OptionSpec` for the arguments.
 
@@ -92,7 +89,6 @@ def declare_option(
         metavar=metavar,
         implies=implies or {},
         advanced=advanced,
-        syntax_marker=syntax_marker,
     )
     return field(default=default, metadata={"option": spec})
 
@@ -160,8 +156,6 @@ def parse_options[OptionsT](
                 raise InvalidOption(option=option_text, detail=error) from error
             if changes[field_name]:
                 changes |= spec.implies
-            if spec.syntax_marker:
-                changes[spec.syntax_marker] = True
         elif reason := ineffective.get(lower_name) or ineffective.get(f"{lower_name}={to_lower_case(value)}"):
             without_effect.append(f"-{name}: {reason}")
         else:
@@ -209,20 +203,11 @@ class ImportOptions:
     )
     # None: all classes.
     include_classes: frozenset[str] | None = declare_name_list_option(
-        None,
-        "includeClass",
-        "Import only records of this class and its subclasses. Can be repeated.",
-        syntax_marker="exact_includes",
+        None, "includeClass", "Import only records of this class and its subclasses. Can be repeated."
     )
     exclude_classes: frozenset[str] = declare_name_list_option(
-        frozenset(),
-        "excludeClass",
-        "Skip the records of this class and its subclasses. Can be repeated.",
-        syntax_marker="exact_excludes",
+        frozenset(), "excludeClass", "Skip the records of this class and its subclasses. Can be repeated."
     )
-    # Whether these two lists leave out subclasses, as they do if they are given in OrientDB's syntax.
-    exact_includes: bool = False
-    exact_excludes: bool = False
     include_clusters: frozenset[str] | None = declare_name_list_option(
         None, "includeCluster", "Import only this record cluster. Can be repeated."
     )
@@ -366,17 +351,10 @@ class ExportOptions:
         "includeClass",
         "Export only records of this class and its subclasses. Can be repeated.",
         implies=_IMPLIES_RECORDS,
-        syntax_marker="exact_includes",
     )
     exclude_classes: frozenset[str] = declare_name_list_option(
-        frozenset(),
-        "excludeClass",
-        "Skip the records of this class and its subclasses. Can be repeated.",
-        syntax_marker="exact_excludes",
+        frozenset(), "excludeClass", "Skip the records of this class and its subclasses. Can be repeated."
     )
-    # Whether these two lists leave out subclasses, as they do if they are given in OrientDB's syntax.
-    exact_includes: bool = False
-    exact_excludes: bool = False
     include_clusters: frozenset[str] | None = declare_name_list_option(
         None, "includeCluster", "Export only this record cluster. Can be repeated.", implies=_IMPLIES_RECORDS
     )
@@ -422,7 +400,7 @@ class ExportOptions:
         for name in ("include_classes", "exclude_classes", "include_clusters", "exclude_clusters"):
             names = getattr(self, name)
             if names is not None:
-                object.__setattr__(self, name, frozenset(map(to_lower_case, names)))
+                object.__setattr__(self, name, type(names)(map(to_lower_case, names)))
 
 
 SECTIONS: Final = ("info", "clusters", "schema", "records", "indexes", "manual_indexes")
@@ -448,7 +426,7 @@ def parse_export_options(text: str, options: ExportOptions | None = None) -> Exp
 
 def build_class_filter(options: ExportOptions | ImportOptions) -> ClassFilter:
     """Return the selection of classes that the options of an export or an import describe."""
-    return ClassFilter(options.include_classes, options.exclude_classes, options.exact_includes, options.exact_excludes)
+    return ClassFilter(options.include_classes, options.exclude_classes)
 
 
 def is_cluster_selected(

@@ -7,6 +7,12 @@ from quiesce.records.schema import Schema
 from quiesce.unicode import to_lower_case
 
 
+class ExactNames(frozenset[str]):
+    """Names that do not stand for subclasses, as in OrientDB's own options -includeClass and -excludeClass."""
+
+    __slots__ = ()
+
+
 @dataclass(frozen=True, slots=True)
 class ClassFilter:
     """Selects classes by name, ignoring case. A name also stands for the subclasses, and an exclusion always wins."""
@@ -14,20 +20,17 @@ class ClassFilter:
     # None: all classes.
     included: Collection[str] | None = None
     excluded: Collection[str] = ()
-    # OrientDB's own options -includeClass and -excludeClass do not apply to subclasses.
-    exact_includes: bool = False
-    exact_excludes: bool = False
 
     def select_classes(self, schema: Schema) -> set[str]:
         """Return the lower-case names of the selected classes."""
         names = set(schema.classes)
         if self.included is not None:
-            names &= _expand_names(self.included, schema, exact=self.exact_includes)
+            names &= _expand_names(self.included, schema)
         return names - self.list_excluded_classes(schema)
 
     def list_excluded_classes(self, schema: Schema) -> set[str]:
         """Return the lower-case names of the classes that are excluded, as opposed to merely not included."""
-        return _expand_names(self.excluded, schema, exact=self.exact_excludes)
+        return _expand_names(self.excluded, schema)
 
     def check_names(self, schema: Schema) -> None:
         """Raise UnknownClass if the filter names a class that does not exist."""
@@ -35,6 +38,6 @@ class ClassFilter:
             schema.get_class(name)
 
 
-def _expand_names(names: Collection[str], schema: Schema, *, exact: bool) -> set[str]:
+def _expand_names(names: Collection[str], schema: Schema) -> set[str]:
     lower_names = set(map(to_lower_case, names))
-    return lower_names if exact else lower_names | schema.collect_descendants(lower_names)
+    return lower_names if isinstance(names, ExactNames) else lower_names | schema.collect_descendants(lower_names)

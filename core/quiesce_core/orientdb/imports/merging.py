@@ -285,7 +285,8 @@ class DatabaseMerge:
 
         # Record clusters that keep their ids come first, so that the database cannot assign those ids to others.
         needed = self._list_needed_clusters()
-        names = {kept.id: add_cluster(kept.name, kept.id) for kept in filter(self._can_keep_cluster_id, needed)}
+        clusters_with_same_id = filter(self._can_keep_cluster_id, needed)
+        names = {cluster.id: add_cluster(cluster.name, cluster.id) for cluster in clusters_with_same_id}
         names |= {cluster.id: add_cluster(cluster.name) for cluster in needed if cluster.id not in names}
         placeholders = {old: add_cluster(f"missing_{old}") for old in sorted(dangling_cluster_ids - names.keys())}
         # This record cluster stores the mapping from the file's record ids to the new ones.

@@ -12,6 +12,7 @@ from quiesce_core.daemon.children import run_child
 from quiesce_core.orientdb import ImportOptions, OnError
 from quiesce_core.orientdb.messages import import_options_from_message, import_options_to_message
 from quiesce_core.orientdb.options import list_declared_options
+from quiesce_core.schema.class_filter import ExactNames
 from quiesce_core.server.shares import AdmissionController
 
 OTHERWISE = ImportOptions(
@@ -20,10 +21,8 @@ OTHERWISE = ImportOptions(
     preserve_rids=False,
     migrate_links=False,
     delete_rid_mapping=False,
-    include_classes=frozenset({"A", "B c"}),
+    include_classes=ExactNames({"A", "B c"}),
     exclude_classes=frozenset({"--merge"}),
-    exact_includes=True,
-    exact_excludes=True,
     include_clusters=frozenset({"a"}),
     exclude_clusters=frozenset({"b"}),
     include_records=False,
@@ -41,7 +40,10 @@ ADMISSION = AdmissionController("here")
 @pytest.mark.parametrize("options", [ImportOptions(), OTHERWISE])
 def test_import_options_survive_round_trip_through_settings(options: ImportOptions) -> None:
     settings = ImportSettings.FromString(import_options_to_message(options).SerializeToString())
-    assert import_options_from_message(settings) == options
+    decoded = import_options_from_message(settings)
+    assert decoded == options
+    assert type(decoded.include_classes) is type(options.include_classes)
+    assert type(decoded.exclude_classes) is frozenset
 
 
 def test_settings_that_are_absent_are_the_defaults() -> None:
@@ -54,8 +56,8 @@ def test_invalid_setting_is_refused() -> None:
 
 
 def test_a_coordinator_accepts_every_option_of_an_import() -> None:
-    declared = {name: option.syntax_marker for name, _, option in list_declared_options(ImportOptions)}
-    assert set(ImportSettings.DESCRIPTOR.fields_by_name) == {*declared, *filter(None, declared.values())}
+    declared = {name for name, _, _ in list_declared_options(ImportOptions)}
+    assert set(ImportSettings.DESCRIPTOR.fields_by_name) == {*declared, "exact_includes", "exact_excludes"}
 
 
 def test_the_bytes_of_all_transfers_are_bounded(tmp_path: Path) -> None:

@@ -5,7 +5,6 @@ import gzip
 import json
 import os
 import random
-from dataclasses import replace
 from pathlib import Path
 from unittest.mock import ANY
 
@@ -482,7 +481,7 @@ def test_flags_match_console_options() -> None:
     flags = build_export_options(
         include_classes=("A",), exclude_clusters=("B",), security=True, level=3, line_feeds=True, engine=ENGINES["3.2"]
     )
-    assert replace(flags, exact_includes=True) == parse_export_options(spelt)
+    assert flags == parse_export_options(spelt)
     both = build_export_options(engine=ENGINES["2.2"], level=7, options="-excludeAll -compressionLevel=3")
     assert (both.engine, both.level, list_enabled_sections(both)) == (ENGINES["2.2"], 7, [])
     for wrong in ({"only": "record"}, {"without": " "}):
@@ -508,7 +507,6 @@ def test_names_are_read_in_any_case_and_lists_in_quotes() -> None:
         migrate_links=False,
         delete_rid_mapping=False,
         include_classes=frozenset({"City", "Country"}),
-        exact_includes=True,
         exclude_clusters=frozenset({"city_1", "city_2"}),
         on_error=OnError.SKIP,
     )

@@ -11,7 +11,7 @@ import pytest
 from quiesce.errors import ExitCode, QuiesceError, UnknownClass
 from quiesce_cli.parquet import datasets, files
 from quiesce_cli.terminal.main import run
-from quiesce_core.schema.class_filter import ClassFilter
+from quiesce_core.schema.class_filter import ClassFilter, ExactNames
 from tests.support.core.parquet_exports import ScannedDatabase, read_rows
 from tests.support.repository.points import build_point
 
@@ -70,7 +70,7 @@ def test_selection_of_classes_and_missing_records(tmp_path: Path) -> None:
         return {dataset.class_name: dataset.records for dataset in manifest.datasets}
 
     assert count_records(excluded=["a"]) == {None: 1}
-    assert count_records(excluded=["a"], exact_excludes=True) == {"B": 1, None: 1}
+    assert count_records(excluded=ExactNames({"a"})) == {"B": 1, None: 1}
     assert count_records(included=["a"]) == {"A": 1, "B": 1}
     assert count_records(included=["a"], excluded=["b"]) == {"A": 1}
     with pytest.raises(UnknownClass):

@@ -37,6 +37,7 @@ from quiesce_core.orientdb.imports import check as import_check
 from quiesce_core.orientdb.json_text import mask_unsafe_byte_fields, unmask_unsafe_byte_fields
 from quiesce_core.orientdb.record_text import parse_record
 from quiesce_core.records import loader
+from quiesce_core.schema.class_filter import ExactNames
 from tests.support.client.strategies import documents, typed
 from tests.support.cluster import InProcessCluster
 from tests.support.core.export_builder import SCHEMA, build_record_json, write_export
@@ -258,7 +259,7 @@ async def test_an_included_class_brings_its_super_classes_without_records(tmp_pa
 async def test_included_super_class_brings_its_subclasses(tmp_path: Path) -> None:
     found = await import_with_options(tmp_path, include_classes=frozenset({"A"}))
     assert found == ([(14, 0), (15, 1)], ["A", "B"], ["internal", "a", "b"], 0)
-    found = await import_with_options(tmp_path, include_classes=frozenset({"A"}), exact_includes=True)
+    found = await import_with_options(tmp_path, include_classes=ExactNames({"A"}))
     assert found == ([(14, 0)], ["A"], ["internal", "a"], 1)
 
 
@@ -267,7 +268,7 @@ async def test_excluded_class_is_not_imported(tmp_path: Path) -> None:
     assert found == ([(14, 0)], ["A"], ["internal", "a"], 1)
     found = await import_with_options(tmp_path, exclude_classes=frozenset({"A"}))
     assert found == ([], [], ["internal"], 0)
-    found = await import_with_options(tmp_path, exclude_classes=frozenset({"A"}), exact_excludes=True)
+    found = await import_with_options(tmp_path, exclude_classes=ExactNames({"A"}))
     assert found == ([(15, 1)], ["A", "B"], ["internal", "a", "b"], 1)
 
 

@@ -115,9 +115,7 @@ def run_export(
         _export_json(output, exported, file, options, gzip=not plain, overwrite=overwrite)
         return
 
-    options_without_class_filters = replace(
-        options, include_classes=None, exclude_classes=frozenset(), exact_includes=False, exact_excludes=False
-    )
+    options_without_class_filters = replace(options, include_classes=None, exclude_classes=frozenset())
     has_json_only_options = plain or options_without_class_filters != ExportOptions()
     if has_json_only_options:
         raise click.UsageError(
