@@ -9,7 +9,7 @@ import os
 from pathlib import Path
 
 from dev.benchmarks.cgroups import LimitsUnavailable
-from dev.harness.pidfd import open_pidfd
+from dev.harness.descriptors import open_pidfd
 
 # process_madvise(2) has this number on x86-64 and ARM. It needs Linux 5.10, and the capability CAP_SYS_NICE.
 _PROCESS_MADVISE = 440

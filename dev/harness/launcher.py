@@ -31,8 +31,8 @@ from setproctitle import setproctitle
 
 import quiesce_cli.children
 import quiesce_cli.terminal.commands
+from dev.harness.descriptors import open_pidfd
 from dev.harness.paths import ROOT
-from dev.harness.pidfd import open_pidfd
 from quiesce.sql.parsing.parser import parse_statement
 from quiesce_cli.__main__ import main
 from quiesce_core.base import failpoints

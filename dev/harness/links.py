@@ -27,6 +27,7 @@ from pathlib import Path
 from typing import Any
 
 from dev.harness.cluster import Cluster, free_port_range
+from dev.harness.descriptors import read_descriptors
 from dev.harness.s3_proxy import LinkDirection, shrink_buffers
 from quiesce.addresses import split_address, to_client_address, to_internal_address
 
@@ -156,11 +157,12 @@ class Links:
         relay_port = incoming.getsockname()[1]
         # The columns are the local address, the remote address, the state, five others, and the inode.
         row = re.compile(rf":{caller_port:04X} \w+:{relay_port:04X} {_ESTABLISHED}(?: +\S+){{5}} (\d+)")
-        open_files = {node: _list_open_files(pid) for node, pid in self._list_pids().items()}
+        open_files = {node: read_descriptors(pid).values() for node, pid in self._list_pids().items()}
         # The kernel may skip a row if the table changes while it is being read.
         for _ in range(3):
             if match := row.search(Path("/proc/net/tcp").read_text()):
-                return next((node for node, files in open_files.items() if f"socket:[{match[1]}]" in files), _NO_NODE)
+                caller = Path(f"socket:[{match[1]}]")
+                return next((node for node, files in open_files.items() if caller in files), _NO_NODE)
         raise ConnectionResetError("the caller has already closed the connection")
 
     def _forward(
@@ -237,16 +239,6 @@ class LinkedCluster(Cluster):
             with suppress(AssertionError):
                 pids[node] = daemon.pid
         return pids
-
-
-def _list_open_files(pid: int) -> set[str]:
-    """Return what the descriptors of a process refer to. The process may close them, or end, meanwhile."""
-    files = set()
-    with suppress(OSError):
-        for descriptor in Path(f"/proc/{pid}/fd").iterdir():
-            with suppress(OSError):
-                files.add(str(descriptor.readlink()))
-    return files
 
 
 def _start_thread(target: Callable[..., None], *arguments: Any) -> threading.Thread:

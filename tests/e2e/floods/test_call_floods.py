@@ -8,7 +8,6 @@ therefore run one after another, and `make test-long` runs no other folder besid
 """
 
 import asyncio
-import contextlib
 import itertools
 import os
 import random
@@ -22,6 +21,7 @@ import pytest
 
 from dev.harness.cluster import Cluster
 from dev.harness.daemon import Daemon
+from dev.harness.descriptors import read_descriptors
 from dev.harness.waiting import async_until, until
 from quiesce import AsyncClient, create
 from quiesce.limits import CONNECTION_CALLS, MEBIBYTE
@@ -145,11 +145,7 @@ class Usage:
 
 def count_files(node: Daemon) -> int:
     """Count the file descriptors, except files in the data directory, whose number changes with compactions."""
-    targets = []
-    for descriptor in Path(f"/proc/{node.pid}/fd").iterdir():
-        with contextlib.suppress(FileNotFoundError):
-            targets.append(descriptor.readlink())
-    return sum(not target.is_relative_to(node.log.parent) for target in targets)
+    return sum(not target.is_relative_to(node.log.parent) for target in read_descriptors(node.pid).values())
 
 
 def measure_usage(node: Daemon, block_count_file: Path) -> Usage:

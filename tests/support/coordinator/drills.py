@@ -2,9 +2,11 @@
 
 import asyncio
 import fcntl
+import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from dev.harness.descriptors import read_descriptors
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.node_pb2 import RestoreProgress
 from quiesce.v1.recovery_target_pb2 import ResolvedTarget
@@ -121,6 +123,6 @@ class FakeTemporaryCluster:
 
 def release_file_locks(directory: Path) -> None:
     """Release the locks of this process in a directory, as its death would."""
-    for descriptor in Path("/proc/self/fd").iterdir():
-        if descriptor.resolve().is_relative_to(directory.resolve()):
-            fcntl.flock(int(descriptor.name), fcntl.LOCK_UN)
+    for descriptor, target in read_descriptors(os.getpid()).items():
+        if target.is_relative_to(directory.resolve()):
+            fcntl.flock(descriptor, fcntl.LOCK_UN)

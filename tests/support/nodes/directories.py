@@ -1,9 +1,11 @@
 """Directories of nodes that stopped, with a log that goes further than what is committed or applied."""
 
+import os
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from dev.harness.descriptors import read_descriptors
 from quiesce.internal.v1 import checkpoints_pb2, peer_pb2
 from quiesce.internal.v1.peer_pb2 import Command, LogEntry
 from quiesce.v1 import records_pb2
@@ -180,5 +182,4 @@ def start_state(directory: Path) -> ReplicatedState:
 
 def list_open_files(directory: Path) -> list[Path]:
     """Return the files below a directory that this process has open, even if they are deleted."""
-    targets = [link.readlink() for link in list(Path("/proc/self/fd").iterdir()) if link.is_symlink()]
-    return [target for target in targets if target.is_relative_to(directory)]
+    return [target for target in read_descriptors(os.getpid()).values() if target.is_relative_to(directory)]
