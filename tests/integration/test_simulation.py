@@ -72,7 +72,7 @@ def trace(seed: int, hash_seed: int, project_root: Path) -> str:
     return done.stdout.partition("\nAfter ")[0]
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_seed_is_deterministic_across_hash_seeds(project_root):
     for seed in sample((7, 26), one_in=2):
         first = trace(seed, 1, project_root)

@@ -50,7 +50,7 @@ def test_long_parts_are_selected_by_name_or_area() -> None:
         select_parts(parts, ["backup", "clu"])
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_long_parts_of_an_area_contain_each_of_its_long_tests_once() -> None:
     def collect(arguments: list[str]) -> list[str]:
         output = subprocess.check_output([sys.executable, *arguments, "--collect-only"], cwd=ROOT, text=True)

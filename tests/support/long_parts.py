@@ -21,6 +21,7 @@ _PART_COUNTS = {
     "deployment": 2,
     "floods": 3,
     "monitoring": 3,
+    "pages": 2,
     "recovery": 3,
     "security": 2,
 }

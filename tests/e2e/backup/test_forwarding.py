@@ -127,6 +127,7 @@ def test_call_that_cannot_be_repeated_waits_for_the_successor_of_a_silent_leader
         cluster.start()
 
 
+@pytest.mark.long
 def test_error_names_a_leader_that_runs_but_cannot_be_reached(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, size=1, coordinators=2)
     addresses = cluster.coordinator_address.split(",")

@@ -152,6 +152,7 @@ def test_tutorial_program_runs_with_the_client_alone(cluster: Installation, clie
     assert "quiesce-core" in run_program(_MATCHES_PROGRAM)
 
 
+@pytest.mark.long
 def test_mypy_sees_the_types_of_the_client(client_environment: Path, tmp_path: Path) -> None:
     (tmp_path / "tutorial.py").write_text(program((ROOT / "docs/tutorial.md").read_text()).text)
     (tmp_path / "wrong.py").write_text("from quiesce import Client\n\nClient('a').create_database(1)\n")

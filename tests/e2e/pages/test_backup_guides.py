@@ -60,6 +60,7 @@ def test_recover(tmp_path: Path) -> None:
         run_sql(reader, "CONNECT shop; DELETE VERTEX #7:0; DROP CLASS Item")
 
 
+@pytest.mark.long
 def test_repositories_and_parquet(tmp_path: Path) -> None:
     with open_site_reader(tmp_path) as reader:
         site = reader.site
@@ -72,6 +73,7 @@ def test_repositories_and_parquet(tmp_path: Path) -> None:
         reader.follow("docs/guide/parquet.md")
 
 
+@pytest.mark.long
 def test_restore_and_standby(tmp_path: Path) -> None:
     with open_site_reader(tmp_path) as reader:
         reader.addresses["s3://backups/rehearsal"] = reader.site.s3.address("rehearsal")

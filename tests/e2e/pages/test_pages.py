@@ -21,8 +21,8 @@ FIXTURES: dict[str, Callable[[Path], AbstractContextManager[Reader]]] = {
     "site": partial(open_site_reader, installed=False),
     "production": open_site_reader,
 }
-# In CI, the README and the guides to backups, restores and recoveries run the tutorial's commands.
-MARKS = {"tutorial": [pytest.mark.long]}
+# In CI, the README covers the main commands of these pages.
+MARKS = {"tutorial": [pytest.mark.long], "grpc": [pytest.mark.long]}
 PAGES = [
     pytest.param(str(page.relative_to(ROOT)), fixture, id=page.stem, marks=MARKS.get(page.stem, []))
     for page in [ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md"))]
@@ -36,6 +36,7 @@ def test_page(page: str, fixture: str, tmp_path: Path) -> None:
         reader.follow(page)
 
 
+@pytest.mark.long
 def test_client_examples_work_in_a_python_shell(tmp_path: Path) -> None:
     examples = program((ROOT / "docs/guide/client.md").read_text())
     assert examples.expected

@@ -353,12 +353,13 @@ def failover(reader: ProductionReader) -> None:
 
 
 # Several incidents share a cluster, because its installation takes longer than most repairs.
+@pytest.mark.long
 @pytest.mark.parametrize(
     "incidents",
     [
         (wrong_data, repository_damaged, node_damaged, node_lost, disk_full),
-        pytest.param((majority_lost, ransomware), marks=pytest.mark.long),
-        pytest.param((key_leaked, failover), marks=pytest.mark.long),
+        (majority_lost, ransomware),
+        (key_leaked, failover),
     ],
     ids=lambda incidents: "-".join(incident.__name__ for incident in incidents),
 )

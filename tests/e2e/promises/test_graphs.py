@@ -1,24 +1,34 @@
 """Graphs stay consistent (P25), and the standby that has followed their changes can take over (P21).
 
-Both promises need two sites, which take longer to start than to check, so they share one scenario.
 `tests/robustness/graphs` generates the changes; set SEED to get different ones. `make test` has a short scenario for
-each of them, in test_data.py and test_disasters.py.
+each promise, in test_data.py and test_disasters.py.
 """
 
 import os
 import signal
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
+from random import Random
 
 import pytest
 
 from dev.harness.standby import wait_for_standby
 from dev.harness.waiting import until
 from quiesce.errors import ReadOnlyCluster
-from tests.robustness.graphs.scenario import run_scenario
-from tests.support.e2e.production import POLICY, Production, open_empty_site, wait_for_site_archive
+from tests.robustness.graphs.scenario import CheckedDatabase, run_scenario
+from tests.support.e2e.production import (
+    DATABASES,
+    POLICY,
+    Production,
+    open_empty_site,
+    turn_on_in_production,
+    wait_for_site_archive,
+)
 from tests.support.e2e.second_site import open_second_site
 from tests.support.e2e.site_data import create_token, read_databases, write_person
+
+SEED = int(os.environ.get("SEED") or 10)
 
 
 @pytest.fixture
@@ -29,19 +39,28 @@ def production(tmp_path: Path) -> Iterator[Production]:
         yield site
 
 
+@pytest.mark.extended
+@pytest.mark.timeout(300)
+@pytest.mark.promise("P25", fault="a node and a client are killed")
+def test_graph_changes_equal_the_model_despite_kills(production: Production) -> None:
+    turn_on_in_production(production)
+    with (
+        production.connect_application() as client,
+        closing(CheckedDatabase(production, client.database(DATABASES[0]), Random(SEED))) as graph,
+    ):
+        for kill in (graph.kill_node, graph.kill_client):
+            for _ in range(6):
+                graph.run_actions()
+            kill()
+
+
+@pytest.mark.long
 @pytest.mark.timeout(900)
-@pytest.mark.promise("P25", fault="nodes and clients are killed")
+@pytest.mark.promise("P25", fault="nodes and clients are killed, between undos and backups")
 @pytest.mark.promise("P21", fault="the first site is lost, and its bucket hangs")
-@pytest.mark.parametrize(
-    "round_count",
-    [pytest.param(1, marks=pytest.mark.extended), pytest.param(10, marks=pytest.mark.long)],
-    ids=["one_round", "ten_rounds"],
-)
-def test_graph_changes_equal_the_model_and_the_standby_takes_over(
-    production: Production, tmp_path: Path, round_count: int
-) -> None:
+def test_graph_changes_equal_the_model_and_the_standby_takes_over(production: Production, tmp_path: Path) -> None:
     with open_second_site(production, tmp_path / "second") as standby:
-        run_scenario(production, standby, int(os.environ.get("SEED") or round_count), round_count)
+        run_scenario(production, standby, SEED, round_count=10)
         check_failover(production, standby)
 
 

@@ -18,6 +18,7 @@ def test_commands_equal_the_model_despite_kills(tmp_path: Path) -> None:
     assert counts["kill"]
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.promise("P20", fault="the coordinator is killed between the schema changes of an undo")
 def test_undone_migration_equals_the_model_despite_kills(tmp_path: Path) -> None:

@@ -69,7 +69,7 @@ def list_recorded_points() -> Iterator[object]:
             assert file is not None
             point_names = sorted(json.load(file).keys() - {"token"})
         for name in point_names:
-            yield pytest.param(path.name, name, marks=[pytest.mark.long] if name == "snapshot" else [])
+            yield pytest.param(path.name, name, marks=[pytest.mark.long] if name != "end" else [])
 
 
 @pytest.mark.parametrize(("file_name", "point_name"), list(list_recorded_points()))

@@ -238,6 +238,7 @@ def destroy_unlocked_versions_at_both_sites(site: Victim) -> None:
     destroy_unlocked_versions(site.offsite_s3, site.offsite)
 
 
+@pytest.mark.long
 @pytest.mark.promise("P30", fault="an intruder has the files of one node, and waits for the first locks to expire")
 @pytest.mark.timeout(300)
 def test_intruder_is_refused_or_reported_and_both_sites_restore(site: Victim, intruder: Intruder) -> None:

@@ -614,7 +614,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "a-lost-snapshot-is-always-explained",
         breaks="an intruder on a node deletes the monthly snapshot in silence",
-        kill="pytest tests/e2e/security/test_intruder.py -k refused_or_reported",
+        kill="pytest tests/integration/coordinator/repositories/test_lock_renewal.py -k unless_retention_explains",
         where="quiesce_coordinator.upkeep.tamper_watch:TamperWatch._select_kept_snapshots",
         changes={"not decision.keep": "True"},
     ),
@@ -981,21 +981,21 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "update-drops-edges",
         breaks="replacing the fields of a vertex leaves its edges with one end",
-        kill="pytest tests/e2e/promises/test_graphs.py -k one_round",
+        kill="pytest tests/e2e/promises/test_graphs.py -k despite_kills",
         where="quiesce_node.state.writes.graph:GraphWriter.prepare_update",
         changes={"keep_edge_fields(body, old_body, self._names_edge_class)": "body"},
     ),
     Mutant(
         "moved-edge-stays-listed",
         breaks="a vertex lists an edge that has moved to another vertex",
-        kill="pytest tests/e2e/promises/test_graphs.py -k one_round",
+        kill="pytest tests/e2e/promises/test_graphs.py -k despite_kills",
         where="quiesce_node.state.writes.graph:GraphWriter.prepare_update",
         changes={"self._detach_edge(plan, rid, side, old_end)": "pass"},
     ),
     Mutant(
         "link-change-hides-an-update",
         breaks="the change log lacks the fields of a vertex that is written and linked in one write",
-        kill="pytest tests/e2e/promises/test_graphs.py -k one_round",
+        kill="pytest tests/e2e/promises/test_graphs.py -k despite_kills",
         where="quiesce_node.state.writes.graph:GraphWriter._edit_chunk",
         changes={"records[key] = new_value": "records[key], draft.write_set.link_changes[key] = edited"},
     ),

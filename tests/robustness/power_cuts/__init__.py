@@ -3,7 +3,7 @@
     sudo make test-power-cuts
     sudo make test-power-cuts OPTIONS="-k salvage"
 
-Without make, `pytest tests/robustness/power_cuts` runs the sample of .ci/run, on ext4. EXHAUSTIVE=1 runs all cuts.
+Without make, `pytest tests/robustness/power_cuts` runs a sample, on ext4. EXHAUSTIVE=1 runs all cuts.
 
 Each node, the repository and the user's files get their own file system on a loop device. To simulate a power cut,
 `machine` stops all processes, shuts down the file systems without flushing the page cache, and mounts them again. The

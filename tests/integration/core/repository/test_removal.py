@@ -363,7 +363,7 @@ def remover(snapshot_id: str) -> Start:
 
 
 @RACES
-@pytest.mark.extended
+@pytest.mark.long
 def test_concurrent_removal_of_last_two_policy_snapshots(make_address: Addresses) -> None:
     def prepare(world: SteppedRepository) -> None:
         make_snapshot(world, 2)

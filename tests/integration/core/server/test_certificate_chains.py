@@ -266,7 +266,7 @@ SINGLE_CHANGES = {
 }
 
 
-@pytest.mark.extended
+@pytest.mark.long
 @pytest.mark.parametrize("change", SINGLE_CHANGES)
 def test_token_check_agrees_with_tls_about_each_change(change: str, tmp_path: Path) -> None:
     check_set_up(SINGLE_CHANGES[change], tmp_path)
