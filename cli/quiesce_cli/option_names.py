@@ -9,6 +9,7 @@ import re
 # Other names are left alone, because an error may also quote the user's own text, such as an SQL condition.
 OPTIONS_BY_ARGUMENT = {
     "allow_obsolete": "--allow-obsolete",
+    "allow_restricted": "--allow-restricted",
     "allow_steps": "--allow-steps",
     "allow_undeclared": "--allow-undeclared",
     "allow_unknown_version": "--allow-unknown-version",

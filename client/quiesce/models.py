@@ -81,7 +81,8 @@ class ArchiveRange(Model[recovery_job_pb2.ArchiveRange], message=recovery_job_pb
 
 class Assertion(Model[drill_job_pb2.Assertion], message=drill_job_pb2.Assertion):
     """A query that a drill runs on the restored data. It must return at least one row, and every value must be true, or
-    the drill fails. Callers with RIGHT_MONITOR can see the query and whether it passed, but no other values.
+    the drill fails. Callers with RIGHT_MONITOR can see the query and whether it passed, but no other values. It cannot
+    read OrientDB's security classes.
 
     Attributes:
         database: ``str``.
@@ -1429,6 +1430,8 @@ class Recovery(Model[recovery_job_pb2.Recovery], message=recovery_job_pb2.Recove
             recognise the records already written.
         start_index: ``int``. The log index of the last read before the first write. It is set and inherited with
             `version_floor`.
+        closes_security: ``bool``. Set for a partial recovery or an undo whose user lacks RIGHT_SECURITY. It fails if it
+            would read or change OrientDB's security classes.
     """
 
     request: RecoverRequest | None
@@ -1437,6 +1440,7 @@ class Recovery(Model[recovery_job_pb2.Recovery], message=recovery_job_pb2.Recove
     writing: bool
     version_floor: int
     start_index: int
+    closes_security: bool
 
 
 class RecoveryProgress(Model[recovery_job_pb2.RecoveryProgress], message=recovery_job_pb2.RecoveryProgress):

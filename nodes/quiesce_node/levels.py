@@ -26,6 +26,8 @@ _COMMAND_LEVELS = {"replace_definition": UNDO_LEVEL, "set_backup_replica": LEARN
 _KEEPS_ADMINISTRATOR_LEVEL = 5
 # The level from which writes check unsupported regexps, and both stored forms of a DATE.
 _STRICT_VALUES_LEVEL = 6
+# The level that `Command.closes_security` and `Change.security_clusters` require.
+_SECURITY_CLASSES_LEVEL = 6
 
 
 def compute_next_level(
@@ -49,7 +51,8 @@ def get_required_level(command: Command) -> int:
     """Return the level that a node needs to apply a command."""
     type_level = _COMMAND_LEVELS.get(command.WhichOneof("command") or "", 0)
     field_level = _KEEPS_ADMINISTRATOR_LEVEL if command.change_account.keeps_administrator else 0
-    return max(command.level, command.raise_level.level, type_level, field_level)
+    security_level = _SECURITY_CLASSES_LEVEL if command.closes_security else 0
+    return max(command.level, command.raise_level.level, security_level, type_level, field_level)
 
 
 def can_keep_administrator(cluster_level: ClusterLevel) -> bool:
@@ -65,6 +68,11 @@ def can_back_up_learners(cluster_level: ClusterLevel) -> bool:
 def has_strict_values(cluster_level: ClusterLevel) -> bool:
     """Return whether all members refuse values that a regexp cannot check, and treat twin DATEs as one key."""
     return cluster_level.level >= _STRICT_VALUES_LEVEL
+
+
+def guards_security_classes(cluster_level: ClusterLevel) -> bool:
+    """Return whether all members can apply `Command.closes_security`, and set `Change.security_clusters`."""
+    return cluster_level.level >= _SECURITY_CLASSES_LEVEL
 
 
 def get_write_level(request: WriteRequest) -> int:

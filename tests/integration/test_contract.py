@@ -63,6 +63,7 @@ LIMITS = {
     "Database.allocation": 0,  # Only snapshots have it.
     "Database.classes": 0,  # These are left out of the answer to `Databases.Create` if they are too large.
     "Database.clusters": 0,
+    "Database.closed_clusters": 0,
     "Database.indexes": 0,
     "Database.preserved": 0,
     "Database.version_floors": 0,

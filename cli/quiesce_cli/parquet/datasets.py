@@ -13,6 +13,7 @@ from quiesce.records.schema import Schema
 from quiesce.unicode import to_lower_case, to_upper_case
 from quiesce.v1.databases_pb2 import DATABASE_STATE_IMPORTING, PropertyDefinition
 from quiesce_core.schema.class_filter import ClassFilter
+from quiesce_core.schema.security import find_security_classes
 
 RID_COLUMN = "_rid"
 VERSION_COLUMN = "_version"
@@ -59,10 +60,12 @@ class Dataset:
 def select_datasets(schema: Schema, classes: ClassFilter) -> list[Dataset]:
     """Return the datasets to export: one for each selected class that has record clusters.
 
-    Unless the filter lists the classes to include, any records without a class form one more dataset.
+    Unless the filter lists the classes to include, any records without a class form one more dataset. OrientDB's
+    security classes are exported only if the filter includes them by name.
 
     Raises:
         UnknownClass: an included or excluded class does not exist.
+        SecurityClassClosed: the user may not read an included class.
         DatabaseImporting: the database was being imported at the recovery point.
     """
     database = schema.definition
@@ -70,7 +73,11 @@ def select_datasets(schema: Schema, classes: ClassFilter) -> list[Dataset]:
         raise DatabaseImporting(database=database.name)
 
     classes.check_names(schema)
-    selected_names = classes.select_classes(schema)
+    security = find_security_classes(schema)
+    selected_names = classes.select_classes(schema) - _find_unrequested_security_classes(schema, classes)
+    if schema.closed_clusters:
+        for name in sorted(selected_names):
+            security.check_class(name)
     datasets = [
         Dataset(definition.name, _name_directory(definition.name), tuple(definition.cluster_ids))
         for definition in database.classes
@@ -78,10 +85,25 @@ def select_datasets(schema: Schema, classes: ClassFilter) -> list[Dataset]:
     ]
 
     # A record cluster that a merging import is still filling is hidden from all readers.
-    classless = [cluster for cluster in database.clusters if cluster.id not in schema.owners and not cluster.importing]
+    excluded_ids = schema.owners.keys() | security.clusters.keys()
+    classless = [cluster for cluster in database.clusters if cluster.id not in excluded_ids and not cluster.importing]
     if classes.included is None and any(cluster.records for cluster in classless):
         datasets.append(Dataset(None, _CLASSLESS_DIRECTORY, tuple(cluster.id for cluster in classless)))
     return datasets
+
+
+def list_omitted_classes(schema: Schema, classes: ClassFilter) -> list[str]:
+    """Return the security classes with records that the filter selects, but that `select_datasets` leaves out."""
+    names = classes.select_classes(schema) & _find_unrequested_security_classes(schema, classes)
+    definitions = (schema.classes[name] for name in sorted(names))
+    return [definition.name for definition in definitions if schema.count_records(definition.cluster_ids)]
+
+
+def _find_unrequested_security_classes(schema: Schema, classes: ClassFilter) -> set[str]:
+    """Return lower-case names. Even an administrator must ask for password hashes, because others read the export."""
+    security_names = set(find_security_classes(schema).classes)
+    requested = security_names.intersection(map(to_lower_case, classes.included or ()))
+    return security_names - requested - schema.collect_descendants(requested)
 
 
 def _name_directory(class_name: str) -> str:

@@ -15,7 +15,7 @@ from quiesce.errors import ExtraMissing, QuiesceError
 from quiesce.records.schema import Schema
 from quiesce.sql.times import find_day
 from quiesce.v1.records_pb2 import ScanResponse
-from quiesce_cli.parquet.datasets import Dataset, PropertyColumn, plan_columns, select_datasets
+from quiesce_cli.parquet.datasets import Dataset, PropertyColumn, list_omitted_classes, plan_columns, select_datasets
 from quiesce_cli.parquet.destination import ExportDestination
 from quiesce_core._native import split_scan
 from quiesce_core.records.scans import ExportClient, write_scan
@@ -59,6 +59,8 @@ class ParquetManifest:
     records: int
     bytes: int
     datasets: list[DatasetReport]
+    # OrientDB's security classes, whose records were left out.
+    omitted_classes: list[str]
 
 
 def require_pyarrow() -> None:
@@ -86,7 +88,7 @@ async def export_parquet(
         client: a cluster client, or a `PointExportClient` to export from a backup.
         database: the name of the database.
         destination: where the files are stored. An existing export is kept until the scan has started.
-        classes: the classes to export. None exports all records.
+        classes: the classes to export. None exports all except OrientDB's security classes.
         source: a description of the recovery point, for the manifest.
         on_progress: called with the number of records exported so far, and the total.
 
@@ -144,6 +146,7 @@ class _DatasetWriter:
             report = self._create_report(dataset)
             self._reports.append(report)
             self._reports_by_cluster |= dict.fromkeys(dataset.cluster_ids, report)
+        self._omitted_classes = list_omitted_classes(self._schema, classes)
         self._total_records = self._schema.count_records(self._reports_by_cluster)
 
         zone = self._schema.time_zone
@@ -225,4 +228,5 @@ class _DatasetWriter:
             records=records,
             bytes=sum(report.bytes for report in self._reports),
             datasets=self._reports,
+            omitted_classes=self._omitted_classes,
         )

@@ -32,7 +32,7 @@ from quiesce.v1.access_pb2 import RIGHT_SCHEMA
 from quiesce.v1.databases_pb2 import ClassDefinition, Database, IndexDefinition, PropertyDefinition
 from quiesce.v1.orientdb_files_pb2 import ImportHeader
 from quiesce_cli.web.requests import WebRequest, build_json_response
-from quiesce_core.orientdb import ImportOptions, ImportReport, export_database, import_database
+from quiesce_core.orientdb import ExportProgress, ImportOptions, ImportReport, export_database, import_database
 from quiesce_core.server.access import Caller
 
 # The OrientDB version whose interface we emulate. Clients check it.
@@ -238,10 +238,14 @@ async def handle_import(request: WebRequest) -> Response:
 
     The request body is saved to a temporary file, which a thread then imports. The database is replaced only after
     the whole file has been imported and verified, so a failed import leaves it unchanged. The query parameter
-    `timeZone` names the time zone of the exported database.
+    `timeZone` names the time zone of the exported database, and `allowRestricted=true` accepts restricted records.
     """
     session = request.session
-    options = ImportOptions(replace_empty=True, time_zone=request.options.get("timeZone"))
+    options = ImportOptions(
+        replace_empty=True,
+        time_zone=request.options.get("timeZone"),
+        allow_restricted=to_lower_case(request.options.get("allowRestricted", "")) == "true",
+    )
     if uses_tls(session.client.credentials):
         # Only clusters with TLS enforce rights. The nodes check this right too, but only after the whole upload.
         caller = Caller.from_user((await session.client.users.who_am_i()).proto)
@@ -277,6 +281,16 @@ def _import_file(client: AsyncClient, file: IO[bytes], database: str, options: I
             raise error.replace_in_fields(str(path), "The request body") from error
 
 
+class _ExportHeaders(ExportProgress):
+    """Collects the response headers of an export, which has no other way to report what it omits."""
+
+    def __init__(self, database: str) -> None:
+        self.headers = {"Content-Disposition": f"attachment; filename={quote(database)}.gz"}
+
+    def on_classes_withheld(self, names: list[str]) -> None:
+        self.headers["Quiesce-Omitted-Classes"] = ", ".join(map(quote, names))
+
+
 async def handle_export(request: WebRequest) -> Response:
     """GET /export/DATABASE: stream a consistent, gzip-compressed export of the database.
 
@@ -296,11 +310,14 @@ async def handle_export(request: WebRequest) -> Response:
     # Closing the reader at the end of the request stops the export at its next write.
     reader = request.cleanup.enter_context(os.fdopen(read_fd, "rb", buffering=0))
 
+    progress = _ExportHeaders(session.database)
+
     def run_export() -> None:
+        client = ExportClientProxy(session.client, loop_bridge)
         try:
             # The pipe breaks if the client disconnects.
             with contextlib.suppress(BrokenPipeError):
-                asyncio.run(export_database(ExportClientProxy(session.client, loop_bridge), session.database, write_fd))
+                asyncio.run(export_database(client, session.database, write_fd, progress=progress))
         finally:
             os.close(write_fd)
 
@@ -324,5 +341,4 @@ async def handle_export(request: WebRequest) -> Response:
         # An error here aborts the connection, so the client cannot mistake a truncated file for a complete one.
         await export_task
 
-    headers = {"Content-Disposition": f"attachment; filename={quote(session.database)}.gz"}
-    return StreamingResponse(stream_chunks(), headers=headers, media_type="application/x-gzip")
+    return StreamingResponse(stream_chunks(), headers=progress.headers, media_type="application/x-gzip")

@@ -29,6 +29,7 @@ from quiesce.errors import (
     OrientDbBackupFile,
     QuiesceError,
     RequestTooLarge,
+    RestrictedRecords,
     StaleVersion,
     StatementNotSupported,
     StatementTooLarge,
@@ -284,6 +285,7 @@ _CORE = "com.orientechnologies.orient.core"
 _INVALID_EXPORT_ERRORS = (
     MalformedExport,
     NotAnExport,
+    RestrictedRecords,
     UnknownExportVersion,
     OrientDbBackupFile,
     TruncatedExport,

@@ -32,6 +32,7 @@ from quiesce_cli.web.requests import WebRequest
 from quiesce_cli.web.statements import StatementExecution, SubmittedStatement
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.recovery.diff import ClassCounts, DatabaseDiff, RecordDifference, field_to_json, open_current_state
+from quiesce_core.schema.security import describe_withheld_classes
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import LATEST
 
@@ -191,7 +192,10 @@ async def compare_with_now(
             answer = Headline(Urgency.WARN, (f"Database `{path.database}` does not currently exist in the cluster.",))
             return {"answer": answer, "classes": [], "schema": [], "commands": _build_commands(path, exists=False)}
         description = _describe_diff(path, Schema(database.definition), diff, can_recover_part=can_recover_part)
-        return description | {"method": current.describe_method()}
+        method = current.describe_method()
+        if diff.omitted_classes:
+            method += f" Note: {describe_withheld_classes(diff.omitted_classes)}."
+        return description | {"method": method}
 
     try:
         return await request.run_in_thread(compare)

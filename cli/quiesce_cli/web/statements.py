@@ -16,7 +16,7 @@ from starlette.responses import Response
 
 from quiesce.client.sql.queries import execute_query
 from quiesce.client.sql.statements import StatementThread, execute_command
-from quiesce.errors import InvalidRequest, StatementNotSupported, UnknownClass
+from quiesce.errors import InvalidRequest, SecurityClassClosed, StatementNotSupported, UnknownClass
 from quiesce.records import RID, RawRecord
 from quiesce.records.schema import Schema
 from quiesce.sql.database_access import fetch_records
@@ -25,7 +25,17 @@ from quiesce.sql.parsing.parameters import Parameters
 from quiesce.sql.parsing.parser import is_script, parse_statement
 from quiesce.sql.rows import RecordRow, SqlRow
 from quiesce.sql.scripts import build_plan_row, build_result_rows
-from quiesce.sql.syntax import ClassTarget, Explain, Literal, Projection, QueryTarget, Select
+from quiesce.sql.syntax import (
+    ClassTarget,
+    Comparator,
+    Comparison,
+    Explain,
+    Field,
+    Literal,
+    Projection,
+    QueryTarget,
+    Select,
+)
 from quiesce.unicode import to_lower_case
 from quiesce_cli.web.record_json import convert_rid_strings, decode_submitted_json, graph_element_to_json, row_to_json
 from quiesce_cli.web.requests import JSON, ResponseBuffer, WebRequest, encode_json
@@ -266,6 +276,9 @@ class StatementExecution:
         except UnknownClass:
             if not selects_users:
                 raise
+        except SecurityClassClosed:
+            if not (selects_users and _asks_for_name(select, self._session.user)):
+                raise
         if selects_users and not has_rows:
             # Studio looks up its user in OUser, which is only populated in imported databases. Without this row,
             # Studio would store new settings every time it shows a graph.
@@ -275,6 +288,14 @@ class StatementExecution:
 
     def _fetch_schema(self) -> Schema:
         return Schema(self._thread.run(self._session.client.raw.get_definition(self._session.database)))
+
+
+def _asks_for_name(select: Select, user: str) -> bool:
+    """Return whether a query has the only condition `name = USER`, as Studio's search for its own user does."""
+    match select.where:
+        case Comparison(Comparator.EQUAL, Field("name"), Literal(name)):
+            return bool(name == user)
+    return False
 
 
 def format_batch_count(batches: int) -> bytes:

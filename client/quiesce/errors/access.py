@@ -1,7 +1,7 @@
 """Errors about users, tokens and rights."""
 
 from quiesce.errors.base import QuiesceError, Status
-from quiesce.errors.common import NotApplied
+from quiesce.errors.common import NotAllowed, NotApplied
 
 
 class SecretWithoutTls(NotApplied, status=Status.INVALID_ARGUMENT):
@@ -31,6 +31,15 @@ class LogInFailed(NotApplied, status=Status.UNAUTHENTICATED):
     template = (
         "Login failed for user `{user}`: the user name or password is incorrect, or the account is locked. Check your "
         "credentials, or contact an administrator."
+    )
+
+
+class SecurityClassClosed(NotAllowed):
+    """Permission denied: only administrators may use OrientDB's security classes, such as OUser."""
+
+    template = (
+        "Permission denied: `{class_name}` in database `{database}` is one of OrientDB's security classes, which only "
+        "administrators may read, change or define. Leave it out, or ask a user with the `admin` role."
     )
 
 

@@ -38,6 +38,17 @@ class TimeZoneRequired(QuiesceError, status=Status.INVALID_ARGUMENT):
     )
 
 
+class RestrictedRecords(QuiesceError, status=Status.INVALID_ARGUMENT):
+    """An export contains records that OrientDB shows only to certain users, which Quiesce does not enforce."""
+
+    template = (
+        "{file} contains {records} that OrientDB shows only to certain users (ORestricted), in {classes}. In Quiesce, "
+        "every user of the database could read them, and every writer could change them. Nothing was imported. To "
+        "accept this, pass `allow_restricted=True`, or else exclude these classes. In the console and over HTTP, the "
+        "option is named allowRestricted."
+    )
+
+
 class TruncatedExport(QuiesceError, status=Status.INVALID_ARGUMENT):
     template = (
         "{file} is truncated: unexpected end of file at byte {byte} in section {section}{record}. Copy the file again "

@@ -88,6 +88,11 @@ class Schema:
         return {cluster_id: owner for owner in self.definition.classes for cluster_id in owner.cluster_ids}
 
     @cached_attribute
+    def closed_clusters(self) -> frozenset[int]:
+        """The record clusters that the user who fetched this definition may not read."""
+        return frozenset(self.definition.closed_clusters)
+
+    @cached_attribute
     def completed_classes(self) -> frozenset[str]:
         """The lower-case names of the classes that have a default or a DATE, also by inheritance or by embedding."""
         frontier: set[str] = set()

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from google.protobuf import descriptor_pb2 as google_dot_protobuf_dot_descriptor__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quiesce/v1/access.proto\x12\nquiesce.v1\x1a google/protobuf/descriptor.proto*\xc7\x02\n\x05Right\x12\x15\n\x11RIGHT_UNSPECIFIED\x10\x00\x12\x10\n\x0cRIGHT_PUBLIC\x10\x01\x12\x11\n\rRIGHT_CONNECT\x10\x02\x12\x0e\n\nRIGHT_READ\x10\x03\x12\x0f\n\x0bRIGHT_WRITE\x10\x04\x12\x10\n\x0cRIGHT_SCHEMA\x10\x05\x12\x11\n\rRIGHT_MONITOR\x10\x06\x12\x10\n\x0cRIGHT_BACKUP\x10\x07\x12\x11\n\rRIGHT_RESTORE\x10\x08\x12\x13\n\x0fRIGHT_RETENTION\x10\t\x12\x0f\n\x0bRIGHT_PURGE\x10\n\x12\x11\n\rRIGHT_MEMBERS\x10\x0b\x12\x0f\n\x0bRIGHT_USERS\x10\x0c\x12\x14\n\x10RIGHT_COORDINATE\x10\r\x12\x0f\n\x0bRIGHT_AUDIT\x10\x0e\x12\x14\n\x10RIGHT_PROTECTION\x10\x0f\x12\x10\n\x0cRIGHT_CANCEL\x10\x10*\x88\x01\n\tAuditRule\x12\x1a\n\x16\x41UDIT_RULE_UNSPECIFIED\x10\x00\x12\x14\n\x10\x41UDIT_RULE_NEVER\x10\x01\x12\x18\n\x14\x41UDIT_RULE_EACH_CALL\x10\x02\x12\x18\n\x14\x41UDIT_RULE_BULK_READ\x10\x03\x12\x15\n\x11\x41UDIT_RULE_EXPORT\x10\x04*\x8f\x01\n\x0bStandbyRule\x12\x1c\n\x18STANDBY_RULE_UNSPECIFIED\x10\x00\x12\x16\n\x12STANDBY_RULE_ALLOW\x10\x01\x12\x17\n\x13STANDBY_RULE_REFUSE\x10\x02\x12\x16\n\x12STANDBY_RULE_USERS\x10\x03\x12\x19\n\x15STANDBY_RULE_POLICIES\x10\x04*\xbb\x01\n\x04Role\x12\x14\n\x10ROLE_UNSPECIFIED\x10\x00\x12\x0f\n\x0bROLE_READER\x10\x01\x12\x0f\n\x0bROLE_WRITER\x10\x02\x12\x12\n\x0eROLE_DEVELOPER\x10\x03\x12\x10\n\x0cROLE_MONITOR\x10\x04\x12\x0f\n\x0bROLE_BACKUP\x10\x05\x12\x11\n\rROLE_OPERATOR\x10\x06\x12\x0e\n\nROLE_ADMIN\x10\x07\x12\x0f\n\x0bROLE_PURGER\x10\x08\x12\x10\n\x0cROLE_AUDITOR\x10\t:B\n\x05right\x12\x1e.google.protobuf.MethodOptions\x18\xd9\x94\x03 \x01(\x0e\x32\x11.quiesce.v1.Right:K\n\naudit_rule\x12\x1e.google.protobuf.MethodOptions\x18\xda\x94\x03 \x01(\x0e\x32\x15.quiesce.v1.AuditRule:9\n\x0frepairs_cluster\x12\x1e.google.protobuf.MethodOptions\x18\xdb\x94\x03 \x01(\x08:O\n\x0cstandby_rule\x12\x1e.google.protobuf.MethodOptions\x18\xdc\x94\x03 \x01(\x0e\x32\x17.quiesce.v1.StandbyRuleB=\n\nquiesce.v1B\x0b\x41\x63\x63\x65ssProtoP\x01Z example.com/quiesce/v1;quiescev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quiesce/v1/access.proto\x12\nquiesce.v1\x1a google/protobuf/descriptor.proto*\xdb\x02\n\x05Right\x12\x15\n\x11RIGHT_UNSPECIFIED\x10\x00\x12\x10\n\x0cRIGHT_PUBLIC\x10\x01\x12\x11\n\rRIGHT_CONNECT\x10\x02\x12\x0e\n\nRIGHT_READ\x10\x03\x12\x0f\n\x0bRIGHT_WRITE\x10\x04\x12\x10\n\x0cRIGHT_SCHEMA\x10\x05\x12\x11\n\rRIGHT_MONITOR\x10\x06\x12\x10\n\x0cRIGHT_BACKUP\x10\x07\x12\x11\n\rRIGHT_RESTORE\x10\x08\x12\x13\n\x0fRIGHT_RETENTION\x10\t\x12\x0f\n\x0bRIGHT_PURGE\x10\n\x12\x11\n\rRIGHT_MEMBERS\x10\x0b\x12\x0f\n\x0bRIGHT_USERS\x10\x0c\x12\x14\n\x10RIGHT_COORDINATE\x10\r\x12\x0f\n\x0bRIGHT_AUDIT\x10\x0e\x12\x14\n\x10RIGHT_PROTECTION\x10\x0f\x12\x10\n\x0cRIGHT_CANCEL\x10\x10\x12\x12\n\x0eRIGHT_SECURITY\x10\x11*\x88\x01\n\tAuditRule\x12\x1a\n\x16\x41UDIT_RULE_UNSPECIFIED\x10\x00\x12\x14\n\x10\x41UDIT_RULE_NEVER\x10\x01\x12\x18\n\x14\x41UDIT_RULE_EACH_CALL\x10\x02\x12\x18\n\x14\x41UDIT_RULE_BULK_READ\x10\x03\x12\x15\n\x11\x41UDIT_RULE_EXPORT\x10\x04*\x8f\x01\n\x0bStandbyRule\x12\x1c\n\x18STANDBY_RULE_UNSPECIFIED\x10\x00\x12\x16\n\x12STANDBY_RULE_ALLOW\x10\x01\x12\x17\n\x13STANDBY_RULE_REFUSE\x10\x02\x12\x16\n\x12STANDBY_RULE_USERS\x10\x03\x12\x19\n\x15STANDBY_RULE_POLICIES\x10\x04*\xbb\x01\n\x04Role\x12\x14\n\x10ROLE_UNSPECIFIED\x10\x00\x12\x0f\n\x0bROLE_READER\x10\x01\x12\x0f\n\x0bROLE_WRITER\x10\x02\x12\x12\n\x0eROLE_DEVELOPER\x10\x03\x12\x10\n\x0cROLE_MONITOR\x10\x04\x12\x0f\n\x0bROLE_BACKUP\x10\x05\x12\x11\n\rROLE_OPERATOR\x10\x06\x12\x0e\n\nROLE_ADMIN\x10\x07\x12\x0f\n\x0bROLE_PURGER\x10\x08\x12\x10\n\x0cROLE_AUDITOR\x10\t:B\n\x05right\x12\x1e.google.protobuf.MethodOptions\x18\xd9\x94\x03 \x01(\x0e\x32\x11.quiesce.v1.Right:K\n\naudit_rule\x12\x1e.google.protobuf.MethodOptions\x18\xda\x94\x03 \x01(\x0e\x32\x15.quiesce.v1.AuditRule:9\n\x0frepairs_cluster\x12\x1e.google.protobuf.MethodOptions\x18\xdb\x94\x03 \x01(\x08:O\n\x0cstandby_rule\x12\x1e.google.protobuf.MethodOptions\x18\xdc\x94\x03 \x01(\x0e\x32\x17.quiesce.v1.StandbyRuleB=\n\nquiesce.v1B\x0b\x41\x63\x63\x65ssProtoP\x01Z example.com/quiesce/v1;quiescev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,11 +34,11 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\nquiesce.v1B\013AccessProtoP\001Z example.com/quiesce/v1;quiescev1'
   _globals['_RIGHT']._serialized_start=74
-  _globals['_RIGHT']._serialized_end=401
-  _globals['_AUDITRULE']._serialized_start=404
-  _globals['_AUDITRULE']._serialized_end=540
-  _globals['_STANDBYRULE']._serialized_start=543
-  _globals['_STANDBYRULE']._serialized_end=686
-  _globals['_ROLE']._serialized_start=689
-  _globals['_ROLE']._serialized_end=876
+  _globals['_RIGHT']._serialized_end=421
+  _globals['_AUDITRULE']._serialized_start=424
+  _globals['_AUDITRULE']._serialized_end=560
+  _globals['_STANDBYRULE']._serialized_start=563
+  _globals['_STANDBYRULE']._serialized_end=706
+  _globals['_ROLE']._serialized_start=709
+  _globals['_ROLE']._serialized_end=896
 # @@protoc_insertion_point(module_scope)

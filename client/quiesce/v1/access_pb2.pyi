@@ -57,6 +57,10 @@ class _RightEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Right.ValueType
     """Accept that a known repository was replaced, or that its encryption or locks were weakened."""
     RIGHT_CANCEL: _Right.ValueType  # 16
     """Cancel jobs. The caller also needs the right that is required to start the job."""
+    RIGHT_SECURITY: _Right.ValueType  # 17
+    """Use OrientDB's security classes: OUser, ORole, OSecurityPolicy and their subclasses. The caller also needs the
+    right that the same call needs for other classes.
+    """
 
 class Right(_Right, metaclass=_RightEnumTypeWrapper):
     """A permission. Each method declares the right that it requires. A method that declares none rejects all callers."""
@@ -94,6 +98,10 @@ RIGHT_PROTECTION: Right.ValueType  # 15
 """Accept that a known repository was replaced, or that its encryption or locks were weakened."""
 RIGHT_CANCEL: Right.ValueType  # 16
 """Cancel jobs. The caller also needs the right that is required to start the job."""
+RIGHT_SECURITY: Right.ValueType  # 17
+"""Use OrientDB's security classes: OUser, ORole, OSecurityPolicy and their subclasses. The caller also needs the
+right that the same call needs for other classes.
+"""
 Global___Right: _TypeAlias = Right  # noqa: Y015
 
 class _AuditRule:

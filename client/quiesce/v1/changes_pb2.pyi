@@ -186,6 +186,7 @@ class Change(_message.Message):
     ACCOUNT_FIELD_NUMBER: _builtins.int
     EVENT_FIELD_NUMBER: _builtins.int
     STATEMENT_CONTINUES_FIELD_NUMBER: _builtins.int
+    SECURITY_CLUSTERS_FIELD_NUMBER: _builtins.int
     time_ms: _builtins.int
     """When the leader proposed the command, in Unix milliseconds. As in a manifest, the time is based on the clocks of
     a majority of the nodes. It never decreases while the change log stays enabled.
@@ -243,6 +244,10 @@ class Change(_message.Message):
     def event(self) -> Global___LogEvent:
         """Only for the archiver. If set, the change is hidden, belongs to no database, and has no effect."""
 
+    @_builtins.property
+    def security_clusters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Those of `clusters` that belonged to OrientDB's security classes. Not present below cluster level 6."""
+
     def __init__(
         self,
         *,
@@ -262,10 +267,11 @@ class Change(_message.Message):
         account: Global___AccountChange | None = ...,
         event: Global___LogEvent | None = ...,
         statement_continues: _builtins.bool = ...,
+        security_clusters: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "event", b"event", "position", b"position", "schema", b"schema", "undoes_period", b"undoes_period"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "clusters", b"clusters", "database", b"database", "database_id", b"database_id", "event", b"event", "hidden", b"hidden", "key_owners", b"key_owners", "position", b"position", "schema", b"schema", "statement_continues", b"statement_continues", "statement_id", b"statement_id", "time_ms", b"time_ms", "undoes", b"undoes", "undoes_period", b"undoes_period", "updated_fields", b"updated_fields", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "clusters", b"clusters", "database", b"database", "database_id", b"database_id", "event", b"event", "hidden", b"hidden", "key_owners", b"key_owners", "position", b"position", "schema", b"schema", "security_clusters", b"security_clusters", "statement_continues", b"statement_continues", "statement_id", b"statement_id", "time_ms", b"time_ms", "undoes", b"undoes", "undoes_period", b"undoes_period", "updated_fields", b"updated_fields", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

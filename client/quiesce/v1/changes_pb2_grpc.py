@@ -58,7 +58,7 @@ class ChangesServicer(object):
         The stream tracks the database by name. If the database is dropped or replaced, a change with `rescan` is sent,
         and later changes have a different `database_id`. If all changes have been sent and no database has that name,
         the stream fails with UNKNOWN_DATABASE. Hidden changes, hidden record clusters, `key_owners` and `allocation` are
-        omitted.
+        omitted. So are the records of OrientDB's security classes, unless the caller has RIGHT_SECURITY.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -44,7 +44,7 @@ class ChangesStub:
     The stream tracks the database by name. If the database is dropped or replaced, a change with `rescan` is sent,
     and later changes have a different `database_id`. If all changes have been sent and no database has that name,
     the stream fails with UNKNOWN_DATABASE. Hidden changes, hidden record clusters, `key_owners` and `allocation` are
-    omitted.
+    omitted. So are the records of OrientDB's security classes, unless the caller has RIGHT_SECURITY.
     """
 
 @_typing.type_check_only
@@ -63,7 +63,7 @@ class ChangesAsyncStub(ChangesStub):
     The stream tracks the database by name. If the database is dropped or replaced, a change with `rescan` is sent,
     and later changes have a different `database_id`. If all changes have been sent and no database has that name,
     the stream fails with UNKNOWN_DATABASE. Hidden changes, hidden record clusters, `key_owners` and `allocation` are
-    omitted.
+    omitted. So are the records of OrientDB's security classes, unless the caller has RIGHT_SECURITY.
     """
 
 class ChangesServicer(metaclass=_abc_1.ABCMeta):
@@ -85,7 +85,7 @@ class ChangesServicer(metaclass=_abc_1.ABCMeta):
         The stream tracks the database by name. If the database is dropped or replaced, a change with `rescan` is sent,
         and later changes have a different `database_id`. If all changes have been sent and no database has that name,
         the stream fails with UNKNOWN_DATABASE. Hidden changes, hidden record clusters, `key_owners` and `allocation` are
-        omitted.
+        omitted. So are the records of OrientDB's security classes, unless the caller has RIGHT_SECURITY.
         """
 
 def add_ChangesServicer_to_server(servicer: ChangesServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

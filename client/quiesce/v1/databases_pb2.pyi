@@ -103,6 +103,7 @@ class Database(_message.Message):
     PRESERVED_FIELD_NUMBER: _builtins.int
     ALLOCATION_FIELD_NUMBER: _builtins.int
     VERSION_FLOORS_FIELD_NUMBER: _builtins.int
+    CLOSED_CLUSTERS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     id: _builtins.int
     """Unique within the cluster, and never reused."""
@@ -129,6 +130,13 @@ class Database(_message.Message):
     def version_floors(self) -> _containers.MessageMap[_builtins.int, Global___VersionFloor]:
         """Keyed by record cluster id. Set only by a failover."""
 
+    @_builtins.property
+    def closed_clusters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The record clusters of OrientDB's security classes, if the caller lacks RIGHT_SECURITY. Set only in responses.
+        Scans of the whole database, watches and the indexes of superclasses skip their records. Any other attempt to read
+        or change them fails with SECURITY_CLASS_CLOSED.
+        """
+
     def __init__(
         self,
         *,
@@ -143,10 +151,11 @@ class Database(_message.Message):
         preserved: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
         allocation: Global___IdAllocation | None = ...,
         version_floors: _abc.Mapping[_builtins.int, Global___VersionFloor] | None = ...,
+        closed_clusters: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["allocation", b"allocation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation", b"allocation", "changed_at", b"changed_at", "classes", b"classes", "clusters", b"clusters", "id", b"id", "indexes", b"indexes", "name", b"name", "preserved", b"preserved", "request_id", b"request_id", "state", b"state", "version_floors", b"version_floors"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation", b"allocation", "changed_at", b"changed_at", "classes", b"classes", "closed_clusters", b"closed_clusters", "clusters", b"clusters", "id", b"id", "indexes", b"indexes", "name", b"name", "preserved", b"preserved", "request_id", b"request_id", "state", b"state", "version_floors", b"version_floors"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

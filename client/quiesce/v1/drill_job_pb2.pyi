@@ -107,7 +107,8 @@ Global___DrillPart: _TypeAlias = DrillPart  # noqa: Y015
 @_typing.final
 class Assertion(_message.Message):
     """A query that a drill runs on the restored data. It must return at least one row, and every value must be true, or
-    the drill fails. Callers with RIGHT_MONITOR can see the query and whether it passed, but no other values.
+    the drill fails. Callers with RIGHT_MONITOR can see the query and whether it passed, but no other values. It
+    cannot read OrientDB's security classes.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

@@ -124,6 +124,7 @@ class ImportSettings(_message.Message):
     ALLOW_UNKNOWN_VERSION_FIELD_NUMBER: _builtins.int
     EXACT_INCLUDES_FIELD_NUMBER: _builtins.int
     EXACT_EXCLUDES_FIELD_NUMBER: _builtins.int
+    ALLOW_RESTRICTED_FIELD_NUMBER: _builtins.int
     merge: _builtins.bool
     preserve_cluster_ids: _builtins.bool
     preserve_rids: _builtins.bool
@@ -146,6 +147,8 @@ class ImportSettings(_message.Message):
     """`include_classes` does not apply to subclasses, like OrientDB's option -includeClass."""
     exact_excludes: _builtins.bool
     """`exclude_classes` does not apply to subclasses, like OrientDB's option -excludeClass."""
+    allow_restricted: _builtins.bool
+    """Import the records of subclasses of ORestricted, although every user of the database can then access them."""
     @_builtins.property
     def include_classes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The classes to import, with their subclasses. If empty, all classes."""
@@ -180,10 +183,11 @@ class ImportSettings(_message.Message):
         allow_unknown_version: _builtins.bool = ...,
         exact_includes: _builtins.bool = ...,
         exact_excludes: _builtins.bool = ...,
+        allow_restricted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_delete_rid_mapping", b"_delete_rid_mapping", "_include_indexes", b"_include_indexes", "_include_manual_indexes", b"_include_manual_indexes", "_include_records", b"_include_records", "_migrate_links", b"_migrate_links", "_preserve_cluster_ids", b"_preserve_cluster_ids", "_preserve_rids", b"_preserve_rids", "delete_rid_mapping", b"delete_rid_mapping", "include_indexes", b"include_indexes", "include_manual_indexes", b"include_manual_indexes", "include_records", b"include_records", "migrate_links", b"migrate_links", "preserve_cluster_ids", b"preserve_cluster_ids", "preserve_rids", b"preserve_rids"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_delete_rid_mapping", b"_delete_rid_mapping", "_include_indexes", b"_include_indexes", "_include_manual_indexes", b"_include_manual_indexes", "_include_records", b"_include_records", "_migrate_links", b"_migrate_links", "_preserve_cluster_ids", b"_preserve_cluster_ids", "_preserve_rids", b"_preserve_rids", "allow_unknown_version", b"allow_unknown_version", "delete_rid_mapping", b"delete_rid_mapping", "discard_unfinished", b"discard_unfinished", "dry_run", b"dry_run", "exact_excludes", b"exact_excludes", "exact_includes", b"exact_includes", "exclude_classes", b"exclude_classes", "exclude_clusters", b"exclude_clusters", "include_classes", b"include_classes", "include_clusters", b"include_clusters", "include_indexes", b"include_indexes", "include_manual_indexes", b"include_manual_indexes", "include_records", b"include_records", "merge", b"merge", "migrate_links", b"migrate_links", "on_error", b"on_error", "preserve_cluster_ids", b"preserve_cluster_ids", "preserve_rids", b"preserve_rids", "time_zone", b"time_zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_delete_rid_mapping", b"_delete_rid_mapping", "_include_indexes", b"_include_indexes", "_include_manual_indexes", b"_include_manual_indexes", "_include_records", b"_include_records", "_migrate_links", b"_migrate_links", "_preserve_cluster_ids", b"_preserve_cluster_ids", "_preserve_rids", b"_preserve_rids", "allow_restricted", b"allow_restricted", "allow_unknown_version", b"allow_unknown_version", "delete_rid_mapping", b"delete_rid_mapping", "discard_unfinished", b"discard_unfinished", "dry_run", b"dry_run", "exact_excludes", b"exact_excludes", "exact_includes", b"exact_includes", "exclude_classes", b"exclude_classes", "exclude_clusters", b"exclude_clusters", "include_classes", b"include_classes", "include_clusters", b"include_clusters", "include_indexes", b"include_indexes", "include_manual_indexes", b"include_manual_indexes", "include_records", b"include_records", "merge", b"merge", "migrate_links", b"migrate_links", "on_error", b"on_error", "preserve_cluster_ids", b"preserve_cluster_ids", "preserve_rids", b"preserve_rids", "time_zone", b"time_zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__delete_rid_mapping: _TypeAlias = _typing.Literal["delete_rid_mapping"]  # noqa: Y015
     _WhichOneofArgType__delete_rid_mapping: _TypeAlias = _typing.Literal["_delete_rid_mapping", b"_delete_rid_mapping"]  # noqa: Y015

@@ -1099,7 +1099,7 @@ class ScanRequest(_message.Message):
     class_name: _builtins.str
     """Includes subclasses."""
     whole_database: _builtins.bool
-    """All record clusters, sorted by id."""
+    """All record clusters, sorted by id, except for `Database.closed_clusters`."""
     consistency: Global___ReadConsistency.ValueType
     limit: _builtins.int
     """The maximum number of records, or 0 for no limit."""

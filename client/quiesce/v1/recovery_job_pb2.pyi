@@ -433,6 +433,7 @@ class Recovery(_message.Message):
     WRITING_FIELD_NUMBER: _builtins.int
     VERSION_FLOOR_FIELD_NUMBER: _builtins.int
     START_INDEX_FIELD_NUMBER: _builtins.int
+    CLOSES_SECURITY_FIELD_NUMBER: _builtins.int
     writing: _builtins.bool
     """Whether the job may have started writing."""
     version_floor: _builtins.int
@@ -441,6 +442,10 @@ class Recovery(_message.Message):
     """
     start_index: _builtins.int
     """The log index of the last read before the first write. It is set and inherited with `version_floor`."""
+    closes_security: _builtins.bool
+    """Set for a partial recovery or an undo whose user lacks RIGHT_SECURITY. It fails if it would read or change
+    OrientDB's security classes.
+    """
     @_builtins.property
     def request(self) -> Global___RecoverRequest:
         """The request, with the id of the snapshot that was chosen."""
@@ -460,10 +465,11 @@ class Recovery(_message.Message):
         writing: _builtins.bool = ...,
         version_floor: _builtins.int = ...,
         start_index: _builtins.int = ...,
+        closes_security: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["progress", b"progress", "report", b"report", "request", b"request"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["progress", b"progress", "report", b"report", "request", b"request", "start_index", b"start_index", "version_floor", b"version_floor", "writing", b"writing"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["closes_security", b"closes_security", "progress", b"progress", "report", b"report", "request", b"request", "start_index", b"start_index", "version_floor", b"version_floor", "writing", b"writing"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

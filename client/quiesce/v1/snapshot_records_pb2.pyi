@@ -315,7 +315,9 @@ class SnapshotPage(_message.Message):
     page: _builtins.int
     """The first position, divided by 1,024."""
     digest: _builtins.bytes
-    """Pages with identical records and versions have the same digest. `digest` and `records` are ignored in requests."""
+    """Pages with identical records and versions have the same digest. `digest` and `records` are ignored in requests.
+    The digest is empty in `Database.closed_clusters`.
+    """
     records: _builtins.int
     def __init__(
         self,

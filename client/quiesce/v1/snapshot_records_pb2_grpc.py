@@ -165,7 +165,7 @@ class SnapshotRecordsServicer(object):
 
     def ReadSegments(self, request, context):
         """Returns a database's complete snapshot data in storage format: its definition page, DICTIONARY key owners and
-        records. See docs/formats/snapshot.md.
+        records. See docs/formats/snapshot.md. It needs RIGHT_SECURITY if OrientDB's security classes contain records.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

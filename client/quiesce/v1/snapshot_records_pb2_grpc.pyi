@@ -70,7 +70,7 @@ class SnapshotRecordsStub:
     """
     ReadSegments: _grpc.UnaryUnaryMultiCallable[_snapshot_records_pb2.ReadSnapshotSegmentsRequest, _snapshot_records_pb2.ReadSnapshotSegmentsResponse]
     """Returns a database's complete snapshot data in storage format: its definition page, DICTIONARY key owners and
-    records. See docs/formats/snapshot.md.
+    records. See docs/formats/snapshot.md. It needs RIGHT_SECURITY if OrientDB's security classes contain records.
     """
     GetHistory: _grpc.UnaryStreamMultiCallable[_history_pb2.GetHistoryRequest, _history_pb2.GetHistoryResponse]
     """Returns the statements that changed a database in this cluster, or the versions of one record. It does not
@@ -120,7 +120,7 @@ class SnapshotRecordsAsyncStub(SnapshotRecordsStub):
     """
     ReadSegments: _aio.UnaryUnaryMultiCallable[_snapshot_records_pb2.ReadSnapshotSegmentsRequest, _snapshot_records_pb2.ReadSnapshotSegmentsResponse]  # type: ignore[assignment]
     """Returns a database's complete snapshot data in storage format: its definition page, DICTIONARY key owners and
-    records. See docs/formats/snapshot.md.
+    records. See docs/formats/snapshot.md. It needs RIGHT_SECURITY if OrientDB's security classes contain records.
     """
     GetHistory: _aio.UnaryStreamMultiCallable[_history_pb2.GetHistoryRequest, _history_pb2.GetHistoryResponse]  # type: ignore[assignment]
     """Returns the statements that changed a database in this cluster, or the versions of one record. It does not
@@ -215,7 +215,7 @@ class SnapshotRecordsServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_snapshot_records_pb2.ReadSnapshotSegmentsResponse, _abc.Awaitable[_snapshot_records_pb2.ReadSnapshotSegmentsResponse]]:
         """Returns a database's complete snapshot data in storage format: its definition page, DICTIONARY key owners and
-        records. See docs/formats/snapshot.md.
+        records. See docs/formats/snapshot.md. It needs RIGHT_SECURITY if OrientDB's security classes contain records.
         """
 
     @_abc_1.abstractmethod

@@ -13,7 +13,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from functools import partial
 
 from quiesce.durations import FAST_POLL_S
-from quiesce.errors import DeadlineExceeded, InvalidRequest, NotAllowed, UnknownJob
+from quiesce.errors import DeadlineExceeded, InvalidRequest, UnknownJob
 from quiesce.v1 import (
     backup_job_pb2,
     backups_pb2,
@@ -23,7 +23,7 @@ from quiesce.v1 import (
     jobs_pb2,
     jobs_pb2_grpc,
 )
-from quiesce.v1.access_pb2 import RIGHT_BACKUP, RIGHT_READ, RIGHT_RESTORE, RIGHT_RETENTION
+from quiesce.v1.access_pb2 import RIGHT_BACKUP, RIGHT_READ, RIGHT_RESTORE, RIGHT_RETENTION, RIGHT_SECURITY
 from quiesce.v1.drills_pb2 import RunDrillRequest
 from quiesce.v1.jobs_pb2 import (
     JOB_KIND_BACKUP,
@@ -41,12 +41,13 @@ from quiesce_coordinator.jobs.backup.steps import BackupStep
 from quiesce_coordinator.jobs.drill.assertions import assertions_from_messages
 from quiesce_coordinator.jobs.drill.drill_handler import build_drill_job
 from quiesce_coordinator.jobs.manager import JobManager
-from quiesce_coordinator.jobs.recovery.model import hide_record_values
+from quiesce_coordinator.jobs.recovery.model import HIDDEN_TEXT, hide_record_values
 from quiesce_coordinator.jobs.results import build_job_error
 from quiesce_coordinator.scheduling.scheduler import Scheduler
 from quiesce_core.base.waiting import retry
 from quiesce_core.recovery.hidden import get_target_database
-from quiesce_core.server.access import CALLER, record_started_job, require_right
+from quiesce_core.schema.security import HIDDEN_FROM_OTHERS
+from quiesce_core.server.access import CALLER, has_right, record_started_job, require_right
 from quiesce_core.server.admission import paginate
 from quiesce_core.server.calls import Context, get_caller_timeout_s
 from quiesce_core.server.system_cache import share_validation
@@ -198,16 +199,6 @@ def get_caller_name() -> str:
     return "" if caller is None else caller.name
 
 
-def may_read_records() -> bool:
-    """Return whether the caller is allowed to see record values."""
-    try:
-        # This also ends an open stream if its user loses the right later.
-        require_right(RIGHT_READ)
-    except NotAllowed:
-        return False
-    return True
-
-
 def redact_job(job: Job) -> Job:
     """Return a copy of a job without the fields that the caller must not see, and with its messages filled in."""
     job = copy.deepcopy(job)
@@ -220,8 +211,10 @@ def redact_job(job: Job) -> Job:
         job.backup.step_description = next((step.description for step in BackupStep if step == job.step), "")
     elif job.kind == JOB_KIND_DRILL:
         job.drill.ClearField("assertions")
-    elif not may_read_records():
-        hide_record_values(job)
+    elif not has_right(RIGHT_READ):
+        hide_record_values(job, HIDDEN_TEXT)
+    elif not job.recovery.closes_security and not has_right(RIGHT_SECURITY):
+        hide_record_values(job, HIDDEN_FROM_OTHERS)
     if job.HasField("error"):
         job.error.message = build_job_error(job).message()
     return job

@@ -14,14 +14,14 @@ import msgspec
 from quiesce.durations import POLL_S
 from quiesce.errors import ImportExportFailed, QuiesceError, SpoolFull
 from quiesce.v1 import orientdb_files_pb2
-from quiesce.v1.access_pb2 import RIGHT_SCHEMA
+from quiesce.v1.access_pb2 import RIGHT_SCHEMA, RIGHT_SECURITY
 from quiesce.v1.orientdb_files_pb2 import ExportRequest, ExportResponse, ImportHeader, ImportRequest, ImportResponse
 from quiesce.v1.orientdb_files_pb2_grpc import OrientDbFilesServicer
 from quiesce_coordinator.api.streams import FileCall
 from quiesce_coordinator.jobs.spool import Spool, SpoolDirectory
 from quiesce_core.base.waiting import run_periodically
 from quiesce_core.daemon.children import Child, ChildFailed, ChildProgram, run_child
-from quiesce_core.server.access import CALLER, authorize_stream_header
+from quiesce_core.server.access import CALLER, authorize_stream_header, has_right
 from quiesce_core.server.calls import Context
 
 ORIENTDB_FILES_SERVICE = orientdb_files_pb2.DESCRIPTOR.services_by_name["OrientDbFiles"].full_name
@@ -128,7 +128,14 @@ class OrientDbFilesService(OrientDbFilesServicer):
     ) -> Child[Report]:
         caller = CALLER.get()
         user = caller.name if caller else ""
-        child = run_child(program, task, silence_s=self._idle_s, directory=task.file.parent, user=user)
+        child = run_child(
+            program,
+            task,
+            silence_s=self._idle_s,
+            directory=task.file.parent,
+            user=user,
+            closes_security=not has_right(RIGHT_SECURITY),
+        )
         return await resources.enter_async_context(child)
 
 

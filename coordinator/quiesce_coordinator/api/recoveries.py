@@ -19,13 +19,13 @@ from quiesce.limits import REQUEST_TEXT, UNDO_STATEMENTS, UPLOAD_S
 from quiesce.records.changes import ChangePosition, format_statement_id, format_undone_statements
 from quiesce.text import clock_ms
 from quiesce.v1 import recoveries_pb2, recoveries_pb2_grpc
-from quiesce.v1.access_pb2 import RIGHT_WRITE
+from quiesce.v1.access_pb2 import RIGHT_READ, RIGHT_SECURITY, RIGHT_WRITE
 from quiesce.v1.audit_pb2 import AUDIT_CHAIN_CALLS, AuditEntry
 from quiesce.v1.jobs_pb2 import Job, JobProgress
 from quiesce.v1.recoveries_pb2 import UploadRequest, UploadResponse
 from quiesce.v1.recovery_job_pb2 import ON_CONFLICT_UNSPECIFIED, OnConflict, RecoverRequest
 from quiesce_coordinator.api.job_streams import ProgressMessages
-from quiesce_coordinator.api.jobs import get_caller_name, may_read_records, redact_job, stream_job
+from quiesce_coordinator.api.jobs import get_caller_name, redact_job, stream_job
 from quiesce_coordinator.api.streams import FileCall
 from quiesce_coordinator.jobs.manager import JobManager
 from quiesce_coordinator.jobs.progress import ProgressEstimator, count_recovered_records, get_current_step
@@ -35,7 +35,7 @@ from quiesce_core.recovery.hidden import get_target_database, is_whole_database
 from quiesce_core.recovery.periods import check_period
 from quiesce_core.schema.changes import check_database_name
 from quiesce_core.schema.system import SYSTEM
-from quiesce_core.server.access import require_right
+from quiesce_core.server.access import has_right, require_right
 from quiesce_core.server.calls import Context
 
 RECOVERIES_SERVICE = recoveries_pb2.DESCRIPTOR.services_by_name["Recoveries"].full_name
@@ -56,6 +56,8 @@ class RecoveriesService(recoveries_pb2_grpc.RecoveriesServicer):
         """Start a recovery or a dry run, and stream its progress until it finishes."""
         _validate_request(request)
         job = build_recovery_job(request, get_caller_name())
+        # The copy of a whole database is as closed as the original, so operators may recover it.
+        job.recovery.closes_security = not is_whole_database(request) and not has_right(RIGHT_SECURITY)
         if request.dry_run:
             events = self._stream_dry_run(job)
         else:
@@ -97,7 +99,7 @@ class RecoveriesService(recoveries_pb2_grpc.RecoveriesServicer):
                 async for event in events:
                     if event.HasField("changes"):
                         # The changes contain record values, so they require the `read` right.
-                        if may_read_records():
+                        if has_right(RIGHT_READ):
                             yield event
                         continue
 

@@ -9,6 +9,7 @@ a user with the `reader` role could then block retention.
 # ruff: noqa: N802, ARG002
 
 import asyncio
+import copy
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
@@ -40,6 +41,7 @@ from quiesce.limits import (
     SNAPSHOT_READ_BYTES,
 )
 from quiesce.records.changes import ChangePosition
+from quiesce.records.schema import Schema
 from quiesce.v1 import snapshot_records_pb2 as messages
 from quiesce.v1.access_pb2 import RIGHT_MONITOR, RIGHT_RESTORE
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse
@@ -54,7 +56,8 @@ from quiesce_core.repository.maintenance.summary import summarise_for_reader
 from quiesce_core.repository.snapshots.names import SnapshotFilter, accept_any_snapshot
 from quiesce_core.repository.snapshots.pack_reads import Segment
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint, SnapshotDatabase
-from quiesce_core.server.access import CALLER, Caller, format_roles_with_right
+from quiesce_core.schema.security import SecurityClasses, find_security_classes
+from quiesce_core.server.access import CALLER, Caller, format_roles_with_right, select_closed
 from quiesce_core.server.admission import get_max_response_bytes, paginate
 from quiesce_core.server.calls import Context
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController, Principal, interleave_by_owner
@@ -95,6 +98,7 @@ class _DatabaseKey(NamedTuple):
 class _OpenDatabase:
     point: RecoveryPoint
     database: SnapshotDatabase
+    security: SecurityClasses
     idle_timer: asyncio.TimerHandle | None = None
     last_reader: Principal | None = None
 
@@ -173,11 +177,11 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         request.snapshot_id = manifest.snapshot_id
         caller = CALLER.get()
 
-        def build_response(opened: _OpenDatabase) -> messages.OpenSnapshotDatabaseResponse:
+        def build_response(opened: _OpenDatabase, closed: SecurityClasses) -> messages.OpenSnapshotDatabaseResponse:
             return messages.OpenSnapshotDatabaseResponse(
                 snapshot=_describe_snapshot(opened.point.manifest, caller),
                 point=point,
-                database=opened.database.definition,
+                database=closed.close_definition(copy.deepcopy(opened.database.definition)),
                 manifest=encode_manifest(reduce_manifest(opened.point.manifest, request.database)),
                 from_encrypted_repository=opened.point.repository.protection.encrypted,
             )
@@ -209,10 +213,12 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
     ) -> messages.ListSnapshotPagesResponse:
         """List as many pages of a database as fit into one response, after skipping `request.skip` pages."""
 
-        def list_pages(opened: _OpenDatabase) -> messages.ListSnapshotPagesResponse:
+        def list_pages(opened: _OpenDatabase, closed: SecurityClasses) -> messages.ListSnapshotPagesResponse:
             pages = opened.database.list_pages()
             remaining = islice(pages, min(request.skip, len(pages)), None)
-            summaries = (messages.SnapshotPage(**page._asdict()) for page in remaining)
+            # A digest would let the caller confirm a guessed password.
+            visible = (page._replace(digest=b"") if page.cluster in closed.clusters else page for page in remaining)
+            summaries = (messages.SnapshotPage(**page._asdict()) for page in visible)
             return messages.ListSnapshotPagesResponse(pages=_fill_response(request, summaries), total=len(pages))
 
         return await self._read(request, list_pages, ChangePosition.from_until(request))
@@ -222,7 +228,8 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
     ) -> messages.SnapshotRecordList:
         """Return the next batch of records from the requested pages, after skipping `request.skip` records."""
 
-        def read_pages(opened: _OpenDatabase) -> messages.SnapshotRecordList:
+        def read_pages(opened: _OpenDatabase, closed: SecurityClasses) -> messages.SnapshotRecordList:
+            closed.check_clusters(page.cluster for page in request.pages)
             rows = opened.database.find_rows(map(_get_page, request.pages))
             skip = request.skip
             # Each row describes a segment. Skip whole segments without reading them, because a page can hold gigabytes.
@@ -244,7 +251,8 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         if len(request.ids) > GET_IDS:
             raise InvalidRequest(detail=f"it contains {len(request.ids):,} record ids, but the limit is {GET_IDS:,}")
 
-        def get_records(opened: _OpenDatabase) -> messages.SnapshotRecordList:
+        def get_records(opened: _OpenDatabase, closed: SecurityClasses) -> messages.SnapshotRecordList:
+            closed.check_clusters(rid.cluster for rid in request.ids)
             ids = dict.fromkeys((rid.cluster, rid.position) for rid in request.ids)
             pages = {(cluster, position // PAGE_POSITIONS) for cluster, position in ids}
             sizes = filter(None, map(opened.database.estimate_page_bytes, pages))
@@ -261,8 +269,10 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
     ) -> messages.ReadSnapshotSegmentsResponse:
         """Return the next batch of a database's segments, after skipping `request.skip` segments."""
 
-        def read_segments(opened: _OpenDatabase) -> messages.ReadSnapshotSegmentsResponse:
+        def read_segments(opened: _OpenDatabase, closed: SecurityClasses) -> messages.ReadSnapshotSegmentsResponse:
             rows = opened.database.rows
+            # The segments only make sense as a whole, so none can be left out.
+            closed.check_clusters(row.cluster for row in rows)
             selected = _take_rows(request, islice(rows, min(request.skip, len(rows)), None))
             segments = map(_segment_to_message, opened.point.read_segments(selected))
             return messages.ReadSnapshotSegmentsResponse(segments=_fill_response(request, segments), total=len(rows))
@@ -283,12 +293,16 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         yield history
 
     async def _read[Result](
-        self, request: _DatabaseRequest, read: Callable[[_OpenDatabase], Result], until: ChangePosition | None = None
+        self,
+        request: _DatabaseRequest,
+        read: Callable[[_OpenDatabase, SecurityClasses], Result],
+        until: ChangePosition | None = None,
     ) -> Result:
         """Open the requested database of a snapshot, call `read` on it in a thread, and return the result.
 
         With `until`, the database includes the archived changes up to that position. The server has already
-        authorized access to the database name, and `_open_database` authorizes access to the snapshot.
+        authorized access to the database name, and `_open_database` authorizes access to the snapshot. `read` also
+        receives the security classes that it must withhold from the caller.
 
         Raises:
             SnapshotDeleted: the snapshot was deleted before or during the read.
@@ -300,8 +314,8 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         if not request.database:
             raise InvalidRequest(detail="the database name is missing")
 
-        def read_and_check(opened: _OpenDatabase) -> Result:
-            result = read(opened)
+        def read_and_check(opened: _OpenDatabase, closed: SecurityClasses) -> Result:
+            result = read(opened, closed)
             # Reading a deleted snapshot can succeed, because its packs remain for a day and its pages may be cached.
             opened.point.check_not_deleted()
             return result
@@ -315,7 +329,8 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
                 opened = await self._open_database(repository, key)
             except UnknownSnapshot:
                 raise SnapshotDeleted(snapshot_id=snapshot_id, repository=repository.location) from None
-            return await repository.run_blocking(lambda: read_and_check(opened))
+            closed = select_closed(opened.security)
+            return await repository.run_blocking(lambda: read_and_check(opened, closed))
 
         # The key identifies a retry of this call, which can then resume a slow read.
         request_bytes = request.SerializeToString(deterministic=True)
@@ -347,7 +362,8 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
                 only_database=key.name,
                 table=reusable_point.table if reusable_point else None,
             )
-            return _OpenDatabase(point, point.open_database(key.name))
+            database = point.open_database(key.name)
+            return _OpenDatabase(point, database, find_security_classes(Schema(database.definition)))
 
         if (opened := self._open_databases.get(key)) is None:
             # Loading the changes is slow, so a call joins the load in progress instead of starting another.

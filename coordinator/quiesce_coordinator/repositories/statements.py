@@ -26,6 +26,7 @@ from quiesce.errors import (
 from quiesce.limits import ARCHIVE_WAIT_S, RECOVERY_S
 from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.text import clock_ms, format_duration, format_time
+from quiesce.v1.access_pb2 import RIGHT_SECURITY
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_STANDBY, ChangeLogStatus
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse, StatementSummary
 from quiesce.v1.recovery_job_pb2 import ArchiveRange, RecoverRequest
@@ -48,7 +49,7 @@ from quiesce_core.repository.archive.window import compute_window
 from quiesce_core.repository.snapshots.names import SnapshotFilter, accept_any_snapshot, resolve_name
 from quiesce_core.repository.snapshots.targets import find_point, resolve_position
 from quiesce_core.repository.storage.gateway import ReadAbandoned
-from quiesce_core.server.access import CALLER
+from quiesce_core.server.access import CALLER, has_right
 from quiesce_core.server.calls import get_caller_timeout_s
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.lineage import Lineage
@@ -189,8 +190,11 @@ class StatementSearch:
                 raise
             warnings.append(error.message())
 
+        closes_security = not has_right(RIGHT_SECURITY)
         response = await self._search(
-            repository, timeline_id, lambda history: read_history(history, request, is_visible)
+            repository,
+            timeline_id,
+            lambda history: read_history(history, request, is_visible, closes_security=closes_security),
         )
         response.warnings.extend(warnings)
         return response

@@ -44,7 +44,11 @@ from quiesce_core.daemon.child_protocol import (
 from quiesce_core.daemon.fork_server import ForkedChild, fork_server
 from quiesce_core.daemon.process import NOTIFY_SOCKET, log_event
 from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE, PLAIN_VARIABLE
-from quiesce_core.server.daemon_certificate import CERTIFICATES_VARIABLE, ON_BEHALF_OF_VARIABLE
+from quiesce_core.server.daemon_certificate import (
+    CERTIFICATES_VARIABLE,
+    CLOSES_SECURITY_VARIABLE,
+    ON_BEHALF_OF_VARIABLE,
+)
 
 _log = structlog.get_logger("child")
 
@@ -107,6 +111,7 @@ async def run_child[Report](
     silence_s: float | None,
     directory: Path | None = None,
     user: str = "",
+    closes_security: bool = False,
     preloaded_modules: Sequence[str] = (),
 ) -> AsyncIterator[Child[Report]]:
     """Run a child process for the duration of the block. Raises ChildFailed if it cannot be started.
@@ -117,10 +122,13 @@ async def run_child[Report](
         silence_s: the maximum time between two reports. Use None for a server, whose calls have their own deadlines.
         directory: where the child creates its temporary files.
         user: the user on whose behalf the child calls the nodes.
+        closes_security: the child calls the nodes without the `security` right.
         preloaded_modules: modules that the function will import lazily. The fork server imports them only once.
     """
     module, function = program.entry.split(":")
     environment = _build_environment(directory, user)
+    if closes_security:
+        environment[CLOSES_SECURITY_VARIABLE] = "1"
     launch = ChildLaunch(
         name=program.name,
         module=module,

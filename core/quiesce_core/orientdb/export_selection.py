@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from quiesce.errors import UnknownRecordCluster
+from quiesce.errors import SecurityClassClosed, UnknownRecordCluster
 from quiesce.records.schema import Schema
 from quiesce.records.types import ENGINE_CLUSTERS
 from quiesce.unicode import to_lower_case
@@ -29,9 +29,10 @@ from quiesce.v1.databases_pb2 import (
 )
 from quiesce_core.orientdb.options import EngineVersion, ExportOptions, build_class_filter, is_cluster_selected
 from quiesce_core.records.lossless_json import quote_json_string
+from quiesce_core.schema.security import SECURITY_BASE_CLASSES, find_security_classes, list_withheld_classes
 
 # The classes for users, roles and rights. Without their records, no user can log in after an import into OrientDB.
-SECURITY_CLASSES: Final = frozenset({"oidentity", "orole", "osecuritypolicy", "ouser"})
+SECURITY_CLASSES: Final = SECURITY_BASE_CLASSES | {"oidentity"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +43,24 @@ class ExportSelection:
     schema: Schema
     # The ids of the record clusters whose records are exported.
     filled_clusters: frozenset[int]
+
+
+def find_withheld_classes(schema: Schema, options: ExportOptions) -> list[str]:
+    """Return the security classes whose records an export must omit, because its user may not read them.
+
+    Raises:
+        SecurityClassClosed: the options ask for these records.
+    """
+    withheld = list_withheld_classes(schema) if options.records and options.security is not False else []
+    if withheld:
+        if options.security:
+            raise SecurityClassClosed(class_name=withheld[0], database=schema.name)
+        security = find_security_classes(schema)
+        for name in sorted(options.include_classes or ()):
+            security.check_class(name)
+        named_clusters = map(schema.get_cluster, sorted(options.include_clusters or ()))
+        security.check_clusters(cluster.id for cluster in named_clusters)
+    return withheld
 
 
 def select_for_export(schema: Schema, options: ExportOptions) -> ExportSelection:
@@ -59,6 +78,9 @@ def select_for_export(schema: Schema, options: ExportOptions) -> ExportSelection
     clusters_with_records = frozenset(
         cluster.id for cluster in database.clusters if _exports_records(cluster, schema, classes_with_records, options)
     )
+    if options.security is False:
+        # A record cluster can also be closed by its name, without having a class.
+        clusters_with_records = clusters_with_records.difference(find_security_classes(schema).clusters)
 
     class_names = _collect_class_dependencies(classes_with_records, schema)
     # Always keep the record clusters of the security classes. They exist in every OrientDB database, so a filler
@@ -81,8 +103,8 @@ def _select_classes_with_records(schema: Schema, options: ExportOptions) -> set[
     class_filter = build_class_filter(options)
     names = class_filter.select_classes(schema)
     if options.security is False:
-        # Omit the security classes, unless another class depends on them.
-        return names & _collect_class_dependencies(schema.classes.keys() - SECURITY_CLASSES, schema)
+        # If another class extends or links to one of these, the file gets only its definition.
+        return names - SECURITY_CLASSES - find_security_classes(schema).classes.keys()
     # A user who excludes a security class does so to keep the password hashes out of the file.
     security_names = (schema.classes.keys() & SECURITY_CLASSES) - class_filter.list_excluded_classes(schema)
     return names | security_names

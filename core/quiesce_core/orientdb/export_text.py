@@ -9,6 +9,7 @@ import math
 import re
 from binascii import b2a_base64
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import replace
 from typing import Any
 
 import msgspec
@@ -19,7 +20,12 @@ from quiesce.unicode import to_lower_case
 from quiesce.v1.databases_pb2 import ClassDefinition, Database, IndexDefinition, PropertyDefinition, RecordCluster
 from quiesce.v1.records_pb2 import Record, RecordKind
 from quiesce_core._native import remove_invalid_keys
-from quiesce_core.orientdb.export_selection import AddedRecord, add_admin_security, select_for_export
+from quiesce_core.orientdb.export_selection import (
+    AddedRecord,
+    add_admin_security,
+    find_withheld_classes,
+    select_for_export,
+)
 from quiesce_core.orientdb.json_text import (
     escape_double_quotes_in_regexp,
     mask_unsafe_byte_fields,
@@ -30,6 +36,7 @@ from quiesce_core.orientdb.options import BUILTIN_CLUSTER_IDS, EngineVersion, Ex
 from quiesce_core.orientdb.sections import ExportedIndex, index_to_json, parse_indexes
 from quiesce_core.records.links import LinkWalker, collect_property_types
 from quiesce_core.records.lossless_json import JsonNumber, JsonPairs, format_json, parse_json, quote_json_string
+from quiesce_core.schema.security import describe_withheld_classes
 
 _RID = re.compile(r"#([0-9]{1,100}):([0-9]+)")
 
@@ -112,11 +119,15 @@ class ExportLayout:
 
     Raises:
         UnknownClass, UnknownRecordCluster: a filter refers to a class or record cluster that does not exist.
+        SecurityClassClosed: the options ask for records that the user may not read.
     """
 
     def __init__(self, database: Database, options: ExportOptions) -> None:
         """Add an administrator if needed, apply the filters in `options`, and plan the file's record cluster ids."""
         self.added_records: tuple[AddedRecord, ...] = ()
+        self.withheld_classes = find_withheld_classes(Schema(database), options)
+        if self.withheld_classes:
+            options = replace(options, security=False)
         if options.security and not Schema(database).find_class("ORole"):
             secured = add_admin_security(database, options.engine, options.admin_password)
             database = secured.database
@@ -152,7 +163,7 @@ class ExportLayout:
     def notes(self) -> list[str]:
         """Warnings for the user about what will differ from this database after an import into OrientDB."""
         engine = self._options.engine
-        notes = []
+        notes = [describe_withheld_classes(self.withheld_classes)] if self.withheld_classes else []
         if (zone_name := Schema(self._database).time_zone_name) != "UTC":
             notes.append(
                 f"run ALTER DATABASE TIMEZONE '{zone_name}' in OrientDB before importing, because the import does not "
@@ -269,6 +280,8 @@ class ExportLayout:
         # Unlike `gap_N`, a filler named `default` cannot be recognized by its name.
         if self._is_default_cluster_filler():
             metadata["fillers"] = [_DEFAULT_CLUSTER_ID]
+        if self.withheld_classes:
+            metadata["omittedClasses"] = self.withheld_classes
         if original_texts := self._find_quoted_property_texts():
             metadata["texts"] = original_texts
         metadata["preserved"] = {

@@ -29,6 +29,9 @@ class ExportProgress:
     def on_scan_started(self, records: int) -> None:
         """Called when the scan starts, or restarts after a failure, with the approximate number of records."""
 
+    def on_classes_withheld(self, names: list[str]) -> None:
+        """Called before anything is written, if the user may not read the database's security classes."""
+
     def on_records_written(self, records: int) -> None:
         """Called with the total number of records written so far."""
 
@@ -161,6 +164,8 @@ class _ScanWriter:
         """Write everything that precedes the database's records, and return the native formatter for the records."""
         layout = self._layout
         self._progress.on_scan_started(layout.record_count)
+        if layout.withheld_classes:
+            self._progress.on_classes_withheld(layout.withheld_classes)
         self._file.write(layout.format_header())
         with_records = self._options.records
         if with_records:

@@ -246,6 +246,9 @@ class ImportOptions:
     discard_unfinished: bool = declare_option(
         False, "discardUnfinished", "First delete any data left by an interrupted import of this database."
     )
+    allow_restricted: bool = declare_option(
+        False, "allowRestricted", "Import ORestricted records, although every user of the database can access them."
+    )
     allow_unknown_version: bool = declare_option(
         False, "allowUnknownVersion", "Import the file even if Quiesce does not know its format version.", advanced=True
     )
@@ -265,7 +268,7 @@ _WITHOUT_EFFECT: Final = {
     "includeinfo": "the `info` section is always kept",
     "includeclusterdefinitions": "record clusters are created if records or classes need them",
     "includeschema": "the records' classes are always created",
-    "includesecurity": 'users and roles are ordinary records; skip them with -excludeClass="OUser ORole"',
+    "includesecurity": 'users and roles are imported; skip them with -excludeClass="OUser ORole OSecurityPolicy"',
     "uselinefeedforrecords": "any whitespace between records is accepted",
     "backwardcompatmode": "the format version is detected automatically",
     "compressionlevel": "compression is detected automatically",

@@ -40,7 +40,12 @@ class PointExportClient:
         first_response = ScanResponse(index=self._log_index, database=self._database.definition)
         first_response.database.ClearField("allocation")
         yield first_response.SerializeToString()
-        pages = [page for page in self._database.list_pages() if page.cluster in self._cluster_ids]
+        closed_clusters = set(self._database.definition.closed_clusters)
+        pages = [
+            page
+            for page in self._database.list_pages()
+            if page.cluster in self._cluster_ids and page.cluster not in closed_clusters
+        ]
         for records in self._database.read_pages(pages):
             yield ScanResponse(index=self._log_index, records=records).SerializeToString()
             # Ctrl-C cancels the task, and that takes effect only at an `await`.

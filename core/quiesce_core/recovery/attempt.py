@@ -17,12 +17,14 @@ class RecoveryAttempt(ABC):
             the run is interrupted, the next run uses it to distinguish recovered records from conflicts. It is 0
             unless an unfinished run has started writing.
         start_index: the log index of the unfinished run's last read before its first write.
+        closes_security: the user lacks the `security` right. The engine must check this, because it has all rights.
     """
 
     job_id: str = ""
     number: int = 1
     version_floor: int = 0
     start_index: int = 0
+    closes_security: bool = False
 
     async def save_start(self, version_floor: int, start_index: int) -> None:
         """Save the starting point for this run and later runs. Raises the same errors as `check_ownership`."""

@@ -8,14 +8,14 @@ Two recovery points are compared only in the pages that differ. `open_current_st
 archive to the live database, which can only be read as a whole.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass
 from itertools import chain
 from operator import attrgetter
 from typing import Any, Literal, NamedTuple, get_args
 
 from quiesce.client.coordinator.snapshot_records import ServedDatabase
-from quiesce.errors import ArchiveNotCurrent, QuiesceError, UnknownClass, UnknownDatabase
+from quiesce.errors import ArchiveNotCurrent, QuiesceError, SecurityClassClosed, UnknownClass, UnknownDatabase
 from quiesce.records import RID, RawRecord, RecordKind
 from quiesce.records.recovery_target import format_point
 from quiesce.records.schema import Schema
@@ -26,6 +26,7 @@ from quiesce.v1.databases_pb2 import Database
 from quiesce.v1.recovery_target_pb2 import ResolvedTarget
 from quiesce_core.records.differences import Difference, diff_schemas, pair_records
 from quiesce_core.recovery.fields import compare_fields, diff_bodies
+from quiesce_core.schema.security import list_withheld_classes
 
 ChangeKind = Literal["added", "removed", "changed"]
 
@@ -122,6 +123,7 @@ class DatabaseDiff:
         schema: the record clusters, classes and indexes that differ.
         counts: the counts of each class, sorted by name. They are complete once `iter_records` is exhausted.
         is_same_database: both sides have the same database id. Otherwise equal record ids may be a coincidence.
+        omitted_classes: the security classes whose records are not compared, because the user may not read them.
     """
 
     def __init__(self, old_view: DatabaseView, new_view: DatabaseView | None, classes: Sequence[str] = ()) -> None:
@@ -129,22 +131,30 @@ class DatabaseDiff:
 
         Raises:
             UnknownClass: one of `classes` exists on neither side.
+            SecurityClassClosed: the user may not read one of `classes`.
         """
         self._views = old_view, new_view
         before, after = (Database() if view is None else view.schema.definition for view in self._views)
+        withheld = {name for side in (before, after) for name in list_withheld_classes(Schema(side))}
+        for name in sorted(withheld):
+            if to_lower_case(name) in map(to_lower_case, classes):
+                raise SecurityClassClosed(class_name=name, database=before.name)
         if classes:
             before, after = _select_classes((Schema(before), Schema(after)), classes)
         self.is_same_database = before.id == after.id
         self.schema = _compare_schemas(before, after)
 
-        self._old_owners = _map_clusters_to_classes(before)
-        self._new_owners = _map_clusters_to_classes(after)
+        self._old_owners = _map_clusters_to_classes(before, withheld)
+        self._new_owners = _map_clusters_to_classes(after, withheld)
+        self.omitted_classes = sorted(withheld & {*_list_names(before), *_list_names(after)})
         names = {*self._old_owners.values(), *self._new_owners.values()}
         self.counts = {name: ClassCounts(name) for name in sorted(names, key=lambda name: (to_lower_case(name), name))}
         for cluster in before.clusters:
-            self.counts[self._old_owners[cluster.id]].before += cluster.records
+            if cluster.id in self._old_owners:
+                self.counts[self._old_owners[cluster.id]].before += cluster.records
         for cluster in after.clusters:
-            self.counts[self._new_owners[cluster.id]].after += cluster.records
+            if cluster.id in self._new_owners:
+                self.counts[self._new_owners[cluster.id]].after += cluster.records
 
     @property
     def total(self) -> int:
@@ -194,6 +204,7 @@ class DatabaseDiff:
             **{change: sum(getattr(counts, change) for counts in classes) for change in get_args(ChangeKind)},
             "unchanged": sum(counts.before - counts.removed - counts.changed for counts in classes),
             "classes": list(map(asdict, classes)),
+            "omitted_classes": self.omitted_classes,
             "schema": [
                 {
                     "change": classify_difference(change),
@@ -218,11 +229,18 @@ def classify_difference(difference: Difference) -> ChangeKind:
     return "added" if difference.left is None else "removed"
 
 
-def _map_clusters_to_classes(database: Database) -> dict[int, str]:
+def _list_names(database: Database) -> Iterator[str]:
+    """Yield for each record cluster the name of its class or, if it has no class, its own name."""
+    owners = Schema(database).owners
+    return (owners.get(cluster.id, cluster).name for cluster in database.clusters)
+
+
+def _map_clusters_to_classes(database: Database, omitted_names: Container[str] = ()) -> dict[int, str]:
     classes = Schema(database).owners
     return {
         cluster.id: classes[cluster.id].name if cluster.id in classes else f"cluster:{cluster.id}"
-        for cluster in database.clusters
+        for cluster, name in zip(database.clusters, _list_names(database), strict=True)
+        if name not in omitted_names
     }
 
 

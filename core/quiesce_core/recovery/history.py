@@ -5,7 +5,7 @@ No running cluster is needed. Normally the coordinator calls `read_history` on b
 """
 
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from itertools import islice, product
 from typing import NamedTuple
@@ -14,8 +14,10 @@ from quiesce.errors import DatabaseNotInHistory, InvalidRequest, NoArchive, Seve
 from quiesce.limits import HISTORY_ENTRIES, HISTORY_NAMES, UNDO_STATEMENTS
 from quiesce.records import RID, RawRecord, RecordKind
 from quiesce.records.changes import ChangePosition, format_statement_ids
+from quiesce.records.schema import Schema
 from quiesce.text import format_time
 from quiesce.v1.changes_pb2 import Change, ClusterChange
+from quiesce.v1.databases_pb2 import Database
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse, RecordVersion, StatementSummary
 from quiesce.v1.recovery_target_pb2 import RestorePoint
 from quiesce_core.recovery.fields import FieldDifference, add_field_changes, compare_fields
@@ -41,7 +43,8 @@ from quiesce_core.repository.archive.search import (
 from quiesce_core.repository.archive.window import Timeline, compute_window
 from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.snapshots.names import SnapshotFilter, accept_any_snapshot
-from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
+from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint, SnapshotDatabase
+from quiesce_core.schema.security import find_security_classes
 from quiesce_core.snapshot.lineage import Lineage, format_selector, select_cluster_snapshots
 from quiesce_core.snapshot.manifest import Manifest
 
@@ -100,13 +103,18 @@ def open_only_history(repository: Repository, cluster: str) -> ClusterHistory:
 
 
 def read_history(
-    history: ClusterHistory, request: GetHistoryRequest, is_visible: SnapshotFilter = accept_any_snapshot
+    history: ClusterHistory,
+    request: GetHistoryRequest,
+    is_visible: SnapshotFilter = accept_any_snapshot,
+    *,
+    closes_security: bool = False,
 ) -> GetHistoryResponse:
     """Return the newest matching statements or, if the request specifies a record, its newest versions.
 
     `is_visible` is passed to `resolve_name`.
 
     Raises:
+        SecurityClassClosed: `closes_security` is set, and the record was in a security class at that time.
         InvalidRequest: the options are invalid or contradict each other, or a name belongs to another history.
         NoArchive: the repository contains no archived changes of the cluster.
         DatabaseNotInHistory: the database appears in no snapshot and in no statement.
@@ -136,19 +144,31 @@ def read_history(
         )
     limit = request.limit or _DEFAULT_LIMIT
     if request.HasField("record"):
-        _add_versions(response, history, request, period, limit)
+        _add_versions(response, history, request, period, limit, closes_security=closes_security)
     else:
         _add_statements(response, history, request, period, limit)
     return response
 
 
 def _add_versions(
-    response: GetHistoryResponse, history: ClusterHistory, request: GetHistoryRequest, period: HistoryPeriod, limit: int
+    response: GetHistoryResponse,
+    history: ClusterHistory,
+    request: GetHistoryRequest,
+    period: HistoryPeriod,
+    limit: int,
+    *,
+    closes_security: bool,
 ) -> None:
     """Add the newest `limit` versions of the requested record to the response."""
     database_id = _find_database_id(history, request.database, period)
     replays = _list_replays(history)
-    versions = list(islice(_iterate_versions(replays, request, period, database_id, limit + 1), limit + 1))
+
+    def check_definition(definition: Database) -> None:
+        if closes_security:
+            find_security_classes(Schema(definition)).check_cluster(request.record.cluster)
+
+    newest = _iterate_versions(replays, request, period, database_id, limit + 1, check_definition)
+    versions = list(islice(newest, limit + 1))
     response.versions.extend(versions[:limit])
     response.more = len(versions) > limit
     if not _reaches_end(replays, history.timelines[-1]):
@@ -383,19 +403,28 @@ def _reaches_end(replays: list[_Replay], timeline: Timeline) -> bool:
 
 
 def _iterate_versions(
-    replays: list[_Replay], request: GetHistoryRequest, period: HistoryPeriod, database_id: int, limit: int
+    replays: list[_Replay],
+    request: GetHistoryRequest,
+    period: HistoryPeriod,
+    database_id: int,
+    limit: int,
+    check_definition: Callable[[Database], None],
 ) -> Iterator[RecordVersion]:
     """Yield the versions of `request.record` that match the requested period and user, newest first.
 
     Each replay (a snapshot and the changes after it) must be applied forwards, so its last `limit` versions are
-    buffered and then reversed. Older replays are read only if the caller keeps iterating.
+    buffered and then reversed. Older replays are read only if the caller keeps iterating. `check_definition` receives
+    every definition that the database had in a replay, before any of that replay's versions is yielded.
     """
     rid = RID.from_proto(request.record)
     for replay in reversed(replays):
         if period.ends_before(replay.start, replay.start_ms):
             continue
-        record = _read_snapshot_record(replay.ranges[0].archive.repository, replay.snapshot, database_id, rid)
-        follower = _RecordFollower(rid, record, replay.snapshot.snapshot_id)
+        record = None
+        if (database := _open_database(replay.ranges[0].archive.repository, replay.snapshot, database_id)) is not None:
+            check_definition(database.definition)
+            record = next(map(RawRecord.from_proto, database.get_records([rid.parts])), None)
+        follower = _RecordFollower(rid, record, replay.snapshot.snapshot_id, check_definition)
         versions: deque[RecordVersion] = deque(maxlen=limit)
         for index, change_range in enumerate(replay.ranges, replay.start.timeline_index):
             for version in follower.iterate_versions(read_record_changes([change_range], database_id, [rid.parts])):
@@ -413,11 +442,10 @@ def _iterate_versions(
             yield _describe_version(message, RecordVersion.EVENT_FOUND, None, record)
 
 
-def _read_snapshot_record(repository: Repository, snapshot: Manifest, database_id: int, rid: RID) -> RawRecord | None:
+def _open_database(repository: Repository, snapshot: Manifest, database_id: int) -> SnapshotDatabase | None:
     for database in snapshot.databases:
         if database.id == database_id:
-            opened = RecoveryPoint(repository, snapshot, is_pinned=False).open_database(database.name)
-            return next(map(RawRecord.from_proto, opened.get_records([rid.parts])), None)
+            return RecoveryPoint(repository, snapshot, is_pinned=False).open_database(database.name)
     return None
 
 
@@ -431,9 +459,13 @@ class _RecordFollower:
         rid: the id of the record.
         record: its state in the snapshot that the changes follow, or None if it did not exist.
         snapshot_id: the id of that snapshot, for error messages.
+        check_definition: called with the database's definition after each schema change. It may raise an error.
     """
 
-    def __init__(self, rid: RID, record: RawRecord | None, snapshot_id: str) -> None:
+    def __init__(
+        self, rid: RID, record: RawRecord | None, snapshot_id: str, check_definition: Callable[[Database], None]
+    ) -> None:
+        self._check_definition = check_definition
         self._rid = rid
         self._replay = RecordReplay(record, snapshot_id)
         self._awaits_publication = False
@@ -465,6 +497,7 @@ class _RecordFollower:
     def _apply_schema_change(self, change: Change) -> RecordVersion | None:
         """Apply a change that may drop or publish the record's database or record cluster. Ignore any other change."""
         schema = change.schema
+        self._check_definition(schema.definition)
         is_dropped = schema.dropped or self._rid.cluster in schema.dropped_clusters
         is_published = schema.published or self._rid.cluster in schema.published_clusters
         if not (is_dropped or is_published):

@@ -70,13 +70,14 @@ from quiesce_core.recovery.schema.comparison import (
 )
 from quiesce_core.recovery.schema.tracing import SchemaTrace
 from quiesce_core.recovery.schema.undo import SchemaUndo
-from quiesce_core.recovery.selection import PartSelector, check_selection
+from quiesce_core.recovery.selection import GuardedDatabase, PartSelector, check_selection
 from quiesce_core.recovery.undo_ids import derive_recovery_id, is_undo
 from quiesce_core.recovery.vertices import GraphSchema, list_link_targets
 from quiesce_core.recovery.worksheet import Worksheet, batch_items, open_worksheet
 from quiesce_core.recovery.writer import DraftOutdatedError, LiveDatabase, PartWriter
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.schema.compiled_schema import CompiledSchema
+from quiesce_core.schema.security import SecurityClasses, check_security_unchanged, find_security_classes
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.lineage import Lineage
 
@@ -107,7 +108,7 @@ async def recover_part(
     Raises:
         PartOfOtherDatabase: the old record ids could refer to unrelated records in the live database.
         NotInSnapshot: a selected class or record is not in the snapshot.
-        RecordsConflict, InvalidSchemaChange: a check failed before anything was changed.
+        RecordsConflict, InvalidSchemaChange, SecurityClassClosed: a check failed before anything was changed.
         RecoveryContended: other clients keep changing the records.
         FailedAfterChange: only some changes were written. The graph is consistent, and another run does the rest.
     """
@@ -195,6 +196,8 @@ class PartRecovery:
                     if not is_undo(event.change.statement_id):
                         self._sheet.add_later_writes(event.records)
 
+        if self._attempt.closes_security:
+            source = GuardedDatabase(source, find_security_classes(self._old))
         selector = PartSelector(source, self._live, self._sheet, self.rules, self._attempt)
         await selector.select_records(self._request.selection)
         await selector.add_related_records(self._request.selection.with_links)
@@ -245,6 +248,8 @@ class PartRecovery:
         Each round drafts all changes and checks them. Changes that the nodes would reject (obstacles) are excluded
         from all later rounds, and so are schema changes that would lose records. So the loop terminates.
         """
+        self.check_records_open(find_security_classes(self._old))
+        self.check_records_open(self._live.schema.security)
         while True:
             schema_undo = None if self._writer.has_begun else self._schema_undo
             if schema_undo is not None:
@@ -267,7 +272,24 @@ class PartRecovery:
             if checker.obstacles:
                 self.rules.obstacles.update(checker.obstacles)
             elif schema_undo is None or schema_undo.check_record_counts(self._sheet.count_added_records()):
-                return
+                break
+        self._check_draft_open()
+
+    def check_records_open(self, security: SecurityClasses) -> None:
+        """Raise SecurityClassClosed if a task is in one of these classes, and they are closed to the user."""
+        if security and self._attempt.closes_security:
+            security.check_clusters(sorted(self._sheet.list_task_clusters()))
+
+    def _check_draft_open(self) -> None:
+        """Raise SecurityClassClosed if the draft relinks a closed vertex, or changes a closed class."""
+        if not self._attempt.closes_security:
+            return
+        live = self._live.schema
+        if live.security:
+            live.security.check_clusters(sorted(self._sheet.list_changed_clusters()))
+        check_security_unchanged(live, self.get_write_schema())
+        if self._schema_undo is not None:
+            check_security_unchanged(live, self._schema_undo.final_schema)
 
     def _plan_missing_schema(self) -> list[SchemaChange]:
         selection = self._request.selection

@@ -7,24 +7,27 @@ links between the selection and that record.
 
 import asyncio
 import contextlib
+import copy
 from collections import Counter
-from collections.abc import AsyncGenerator, Iterable, Iterator
+from collections.abc import AsyncGenerator, Iterable, Iterator, Sequence
 
 from quiesce.client.raw import unpack_records
 from quiesce.errors import InvalidRequest, NotInSnapshot
 from quiesce.records import RID, RawRecord
-from quiesce.records.point_database import PointDatabase
+from quiesce.records.point_database import PageSummary, PointDatabase
 from quiesce.sql.execution import run_query
 from quiesce.sql.formatting import quote_identifier_or_keyword
 from quiesce.sql.parsing.parser import parse_statement
 from quiesce.sql.point_queries import PointView
 from quiesce.unicode import to_lower_case
+from quiesce.v1.records_pb2 import Record
 from quiesce.v1.recovery_job_pb2 import ON_CONFLICT_OVERWRITE, RecoverySelection
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.planning import LinkTask, PlanRules, RecordTask, Stage
 from quiesce_core.recovery.vertices import MutableVertex, is_record_id, list_link_targets
 from quiesce_core.recovery.worksheet import Worksheet, batch_items
 from quiesce_core.recovery.writer import LiveDatabase
+from quiesce_core.schema.security import SecurityClasses
 
 
 def check_selection(selection: RecoverySelection) -> None:
@@ -36,6 +39,31 @@ def check_selection(selection: RecoverySelection) -> None:
     for rid in map(RID.from_proto, selection.records):
         if not is_record_id(rid):
             raise InvalidRequest(detail=f"{rid} is not a valid record id")
+
+
+class GuardedDatabase:
+    """A `PointDatabase` that refuses to read closed records, which a condition could otherwise reach through links."""
+
+    def __init__(self, database: PointDatabase, closed: SecurityClasses) -> None:
+        self.definition = closed.close_definition(copy.deepcopy(database.definition))
+        self._database = database
+        self._closed = closed
+
+    def list_pages(self) -> Sequence[PageSummary]:
+        """Return all pages, including the closed ones."""
+        return self._database.list_pages()
+
+    def read_pages(self, pages: Iterable[PageSummary]) -> Iterator[list[Record]]:
+        """Yield the records of these pages. Raises SecurityClassClosed."""
+        pages = list(pages)
+        self._closed.check_clusters(page.cluster for page in pages)
+        return self._database.read_pages(pages)
+
+    def get_records(self, ids: Iterable[tuple[int, int]]) -> list[Record]:
+        """Return the records with these ids. Raises SecurityClassClosed."""
+        ids = list(ids)
+        self._closed.check_clusters(cluster for cluster, _ in ids)
+        return self._database.get_records(ids)
 
 
 class PartSelector:
@@ -175,6 +203,8 @@ class PartSelector:
         if self._rules.version_floor:
             # Follow existing records too: the path may lead through records that an unfinished run already put back.
             self._sheet.request_records(edge_ids, depth)
+            # That run cannot have put back a closed record.
+            targets = {target for target in targets if target.cluster not in self._schema.closed_clusters}
         else:
             targets = await self._live.find_missing(targets)
         self._sheet.request_records(targets, depth + 1)

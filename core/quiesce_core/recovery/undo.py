@@ -51,6 +51,7 @@ from quiesce_core.repository.archive.history import ChangeRange, clip_ranges
 from quiesce_core.repository.archive.search import read_record_changes, scan_changes, starts_undo
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint, SnapshotDatabase
 from quiesce_core.schema.compiled_schema import CompiledSchema
+from quiesce_core.schema.security import SecurityClasses
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.pages import PAGE_POSITIONS
 
@@ -105,6 +106,8 @@ async def undo_statement(
             if cluster_id not in recovery.get_write_schema().clusters
         }
         _add_tasks_from_traces(sheet, recovery.rules, missing_cluster_messages, attempt)
+        for security in tracer.security_history:
+            recovery.check_records_open(security)
 
         # A dry run also lists later writes to other records, which may have been computed from the wrong values.
         other_writes = await asyncio.to_thread(tracer.find_other_writes) if request.dry_run else []
@@ -141,6 +144,7 @@ class _StatementTracer:
     Attributes:
         schema_trace: the history of the definition, or None if the statements did not change the schema.
         dropped_cluster_messages: for each record cluster that another statement dropped, how to bring it back.
+        security_history: the security classes in the traced definitions, some of which may have been dropped since.
     """
 
     def __init__(
@@ -168,6 +172,7 @@ class _StatementTracer:
         # The undos seen so far, keyed by statement id and user, because any client can copy the id of an undo.
         self._undos: dict[tuple[int, str], VersionAuthor] = {}
         self.dropped_cluster_messages: dict[int, str] = {}
+        self.security_history: list[SecurityClasses] = []
         self.schema_trace = SchemaTrace(old_schema.definition) if resolved.total.changes_schema else None
 
         # The records to trace, each with whether its first traced write creates it.
@@ -278,7 +283,10 @@ class _StatementTracer:
         """Trace a new definition, and the deletion of the records in the record clusters that it drops."""
         # Learn about edge classes that existed only temporarily. Their edge lists must not be reverted like plain
         # fields.
-        graph.add_schema(CompiledSchema(change.schema.definition))
+        schema = CompiledSchema(change.schema.definition)
+        graph.add_schema(schema)
+        if schema.security not in self.security_history[-1:]:
+            self.security_history.append(schema.security)
         if self.schema_trace is not None:
             self.schema_trace.add_definition(change.schema.definition, author)
 

@@ -23,6 +23,7 @@ from quiesce_core.schema.constraints import (
     compile_constraints,
     list_unsupported_patterns,
 )
+from quiesce_core.schema.security import NOTHING_CLOSED, SecurityClasses, find_security_classes
 from quiesce_core.schema.write_budget import ClassPrices
 
 IMPORTING = DatabaseState.DATABASE_STATE_IMPORTING
@@ -91,6 +92,11 @@ class CompiledSchema(Schema):
         return frozenset(definition.name for definition in self.classes.values())
 
     @cached_attribute
+    def security(self) -> SecurityClasses:
+        """OrientDB's security classes, which only administrators may use."""
+        return find_security_classes(self)
+
+    @cached_attribute
     def version_floors(self) -> Mapping[int, VersionFloor]:
         """The definition's version floors by record cluster id. Every write needs them, and protobuf maps are slow."""
         return dict(self.definition.version_floors)
@@ -154,16 +160,18 @@ class CompiledSchema(Schema):
         if cluster in self.engine_clusters:
             raise EngineCluster(cluster=cluster, name=self.clusters[cluster].name, database=self.name)
 
-    def get_queryable_index(self, name: str) -> IndexDefinition:
+    def get_queryable_index(self, name: str, closed: SecurityClasses = NOTHING_CLOSED) -> IndexDefinition:
         """Return an index that can be queried.
 
         Raises:
+            SecurityClassClosed: it is an index of a class in `closed`.
             UnknownIndex: there is no index with that name.
             IndexNotBuilt: the index is being built, or its build failed.
             IndexNotMaintained: only the definition of the index is kept.
         """
         definition = self.get_index(name)
-        check_usable(definition)
+        closed.check_class(definition.class_name)
+        check_usable(closed.hide_build_values(definition))
         return definition
 
     def get_class_plan(self, class_name: str) -> ClassPlan:

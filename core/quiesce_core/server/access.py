@@ -62,6 +62,7 @@ from quiesce.v1.access_pb2 import (
     RIGHT_RESTORE,
     RIGHT_RETENTION,
     RIGHT_SCHEMA,
+    RIGHT_SECURITY,
     RIGHT_UNSPECIFIED,
     RIGHT_USERS,
     RIGHT_WRITE,
@@ -89,6 +90,7 @@ from quiesce.v1.records_pb2 import CombineRequest
 from quiesce.v1.recovery_job_pb2 import RecoverRequest
 from quiesce.v1.users_pb2 import User
 from quiesce_core.base.waiting import run_periodically
+from quiesce_core.schema.security import NOTHING_CLOSED, SecurityClasses
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.audit.subjects import describe_request
 from quiesce_core.server.audit.trail import AuditTrail
@@ -317,6 +319,20 @@ def require_right(required_right: Right.ValueType) -> None:
         caller.require_right(required_right)
 
 
+def has_right(required_right: Right.ValueType) -> bool:
+    """Return whether the current caller has a right. If so, an open stream ends when its user loses the right."""
+    caller = CALLER.get()
+    if caller is not None and required_right not in caller.rights:
+        return False
+    require_right(required_right)
+    return True
+
+
+def select_closed(security: SecurityClasses) -> SecurityClasses:
+    """Return a database's security classes if they are closed to the current caller, or else NOTHING_CLOSED."""
+    return security if security and not has_right(RIGHT_SECURITY) else NOTHING_CLOSED
+
+
 def check_not_revoked(*, has_started: bool = False) -> None:
     """Raise NotAuthenticated or NotAllowed if this node has applied a revocation that affects the current call.
 
@@ -457,14 +473,16 @@ class Authorizer:
         cached = self._token_cache.get(token)
         if cached is None or cached.expires_s < time.time():
             # Imported lazily, because it takes 100 ms and a server without certificates never needs it.
-            from quiesce_core.server.signed_tokens import read_token_user, verify_token
+            from quiesce_core.server.signed_tokens import is_security_closed, read_token_user, verify_token
 
             self._token_cache.pop(token, None)
             name, expires_s = verify_token(token, self._authorities())
             if len(self._token_cache) >= _TOKEN_CACHE_SIZE:
                 self._token_cache.clear()
             # Daemons get all rights, because their certificate already gives full access through the internal port.
-            caller = Caller(name, ALL_RIGHTS, on_behalf_of=read_token_user(token))
+            # A child process gives up `security` if it works for a user who lacks that right.
+            rights = ALL_RIGHTS - {RIGHT_SECURITY} if is_security_closed(token) else ALL_RIGHTS
+            caller = Caller(name, rights, on_behalf_of=read_token_user(token))
             # The token's own expiry is not enough, because its signer chooses it, and its authority may be removed.
             cached = _VerifiedToken(caller, expires_s=min(expires_s, time.time() + TOKEN_TRUST_S))
             self._token_cache[token] = cached
@@ -521,7 +539,7 @@ class UserCall:
     def wrap_late_refusal(self) -> AbstractContextManager[None]:
         """Return a context manager for refusing a running call, whose error must not claim that nothing was changed."""
         # A `Combine` call may contain only reads.
-        has_changed = self.access.is_mutating and self.used_rights != {RIGHT_READ}
+        has_changed = self.access.is_mutating and self.used_rights - {RIGHT_SECURITY} != {RIGHT_READ}
         return wrap_errors_after_change(
             "The operation had already started and may still take effect", has_changed=has_changed
         )

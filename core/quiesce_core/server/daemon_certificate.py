@@ -35,6 +35,8 @@ KEY = "tls.key"
 CERTIFICATES_VARIABLE = "QUIESCE_CERTIFICATES"
 # The user on whose behalf a coordinator's child process acts.
 ON_BEHALF_OF_VARIABLE = "QUIESCE_ON_BEHALF_OF"
+# Set for a child process whose calls must not use OrientDB's security classes.
+CLOSES_SECURITY_VARIABLE = "QUIESCE_CLOSES_SECURITY"
 # A signed token is valid for ten minutes.
 TOKEN_REFRESH_S = 300
 _PROTOCOLS: tuple[int, ...] = (ssl.PROTOCOL_TLS_CLIENT, ssl.PROTOCOL_TLS_SERVER)
@@ -97,7 +99,11 @@ class DaemonCertificate:
                 # Imported lazily, because it takes 100 ms and most commands have no certificate.
                 from quiesce_core.server.signed_tokens import sign_token_with_pair
 
-                token = sign_token_with_pair(key_pair, on_behalf_of=os.environ.get(ON_BEHALF_OF_VARIABLE, ""))
+                token = sign_token_with_pair(
+                    key_pair,
+                    on_behalf_of=os.environ.get(ON_BEHALF_OF_VARIABLE, ""),
+                    closes_security=CLOSES_SECURITY_VARIABLE in os.environ,
+                )
                 refresh_at_s = time.time() + TOKEN_REFRESH_S
                 signer = key_pair
         except FileUnusable as error:

@@ -28,6 +28,7 @@ from quiesce_core.server.key_pair import KeyPair, read_key_pair
 
 _TOKEN_TTL_S = 600
 _INTERMEDIATES_FIELD = "intermediates"
+_CLOSES_SECURITY_CLAIM = "closes_security"
 # What the libraries raise for a token or a certificate that they cannot parse.
 _PARSE_ERRORS = (
     jwt.PyJWTError,
@@ -60,11 +61,18 @@ def sign_token(certificate_path: Path, key_path: Path, ttl_s: int = _TOKEN_TTL_S
     return sign_token_with_pair(read_key_pair(certificate_path, key_path), ttl_s, on_behalf_of)
 
 
-def sign_token_with_pair(key_pair: KeyPair, ttl_s: int = _TOKEN_TTL_S, on_behalf_of: str = "") -> str:
-    """Return a token like `sign_token`, for files that have already been read. Raises FileUnusable."""
+def sign_token_with_pair(
+    key_pair: KeyPair, ttl_s: int = _TOKEN_TTL_S, on_behalf_of: str = "", *, closes_security: bool = False
+) -> str:
+    """Return a token like `sign_token`, for files that have already been read. Raises FileUnusable.
+
+    With `closes_security`, the token does not grant the `security` right.
+    """
     claims: dict[str, Any] = {"exp": int(time.time()) + ttl_s}
     if on_behalf_of:
         claims["sub"] = on_behalf_of
+    if closes_security:
+        claims[_CLOSES_SECURITY_CLAIM] = True
     return _sign_claims(key_pair, claims)
 
 
@@ -210,6 +218,11 @@ def _read_chain(token: str) -> list[x509.Certificate]:
     if len(intermediates) > DAEMON_TOKEN_INTERMEDIATES:
         raise ValueError(f"it contains more than {DAEMON_TOKEN_INTERMEDIATES} intermediates")
     return [x509.load_der_x509_certificate(base64.b64decode(encoded)) for encoded in (certificate, *intermediates)]
+
+
+def is_security_closed(token: str) -> bool:
+    """Return whether a token was signed with `closes_security`. It must already have passed `verify_token`."""
+    return _CLOSES_SECURITY_CLAIM in jwt.decode(token, options={"verify_signature": False})
 
 
 def read_token_user(token: str) -> str:

@@ -49,7 +49,14 @@ from quiesce_core.server.shares import PRINCIPAL
 from quiesce_node.api.concurrent_calls import CallBatcher
 from quiesce_node.api.forwarding import NodeForwarder, should_forward
 from quiesce_node.api.validation import validate_get_request, validate_lookup_request
-from quiesce_node.api.views import ReadScheduler, ViewProvider, get_records, is_truncated_by_size, look_up_keys
+from quiesce_node.api.views import (
+    ReadScheduler,
+    ViewProvider,
+    authorize_view,
+    get_records,
+    is_truncated_by_size,
+    look_up_keys,
+)
 from quiesce_node.api.writes import WriteHandler, is_control_write, may_use_reserve, needs_restore_right
 from quiesce_node.serving.calls import ClientCalls
 from quiesce_node.serving.proposals import Proposer, build_outcome_error
@@ -413,9 +420,11 @@ def _read_records(view: StoreView, request: KeyedRead, limit_bytes: int) -> Keye
     try:
         if isinstance(request, GetRequest):
             validate_get_request(request)
+            authorize_view(view, request.database)
             response = get_records(view, request, limit_bytes)
         else:
             validate_lookup_request(request)
+            authorize_view(view, request.database)
             response = look_up_keys(view, request, limit_bytes)
     except ReadTooLarge:
         raise MaxResponseBytesExceeded(limit=limit_bytes) from None

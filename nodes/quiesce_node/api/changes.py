@@ -41,10 +41,12 @@ from quiesce.limits import (
 )
 from quiesce.records.changes import ChangePosition, WatchToken, remove_secret
 from quiesce.v1 import changes_pb2, changes_pb2_grpc
+from quiesce.v1.access_pb2 import RIGHT_SECURITY
 from quiesce.v1.changes_pb2 import Change, ChangeLogStatus, Replication, WatchRequest, WatchResponse
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.waiting import Notifier, Subscription, subscribe
 from quiesce_core.schema.system import SYSTEM
+from quiesce_core.server.access import has_right
 from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context, get_remaining_timeout_s
 from quiesce_core.server.majority import compute_changes_digest
@@ -52,6 +54,7 @@ from quiesce_core.server.shares import PRINCIPAL, EvictableBlock
 from quiesce_core.snapshot.checksums import EMPTY_CHECKSUM, sum_checksums
 from quiesce_node.api.validation import validate_database_name
 from quiesce_node.api.views import ReadScheduler, send_stream_message
+from quiesce_node.api.visible_changes import select_visible_changes
 from quiesce_node.raft import Consensus
 from quiesce_node.raft.consensus import encode_protobuf_field
 from quiesce_node.serving.calls import ClientCalls
@@ -91,6 +94,8 @@ class _Watch:
     context: Context
     # Whether the call is `WatchAll`. The limits for clients do not apply to it, so that they cannot delay the archive.
     is_archiver: bool
+    # Whether the caller lacks the `security` right.
+    closes_security: bool
     # The next read of the change log starts after this position.
     position: ChangePosition
     # When a response is due even without changes, on the monotonic clock. The first one is due immediately.
@@ -304,7 +309,9 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
         if after is not None and after.log_index > end.log_index:
             raise InvalidRequest(detail=f"a watch cannot begin after position {after}, because the log ends at {end}")
 
-        watch = _Watch(request, context, is_archiver, position=after or end)
+        watch = _Watch(
+            request, context, is_archiver, closes_security=not has_right(RIGHT_SECURITY), position=after or end
+        )
         # The first response contains no changes. It only reports the starting position.
         max_bytes = 0
         barrier_due_s = time.monotonic() + PROGRESS_INTERVAL_S
@@ -360,7 +367,7 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
         is_progress_due = self._is_progress_due(watch)
         self._check_may_serve()
         token = WatchToken(self._calls.cluster_id, watch.position)
-        batch = await self._read_store(lambda: _read_batch(self._state.store, watch.request, token, max_bytes))
+        batch = await self._read_store(lambda: _read_batch(self._state.store, watch, token, max_bytes))
 
         if batch.has_changes or is_progress_due:
             reservation = self._try_reserve_memory(watch, len(batch.encoded_response))
@@ -395,12 +402,14 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
         watch.progress_due_s = time.monotonic() + PROGRESS_INTERVAL_S
 
 
-def _read_batch(store: Store, request: WatchRequest, after: WatchToken, max_bytes: int) -> _ChangeBatch:
+def _read_batch(store: Store, watch: _Watch, after: WatchToken, max_bytes: int) -> _ChangeBatch:
     """Read the next changes of a watch, and encode them as a WatchResponse. An empty `database` means all databases."""
+    request = watch.request
     with store.open_change_log() as log:
         values, position, time_ms = log.read_changes(after.position, max_bytes)
     if database := request.database:
-        values = list(_select_visible_changes(values, database))
+        schema = log.databases.get(database)
+        values = list(select_visible_changes(values, database, schema, closes_security=watch.closes_security))
     elif not request.with_secrets:
         values = list(map(remove_secret, values))
 
@@ -409,7 +418,7 @@ def _read_batch(store: Store, request: WatchRequest, after: WatchToken, max_byte
     token = WatchToken(after.cluster_id, position).to_message()
     parts.append(WatchResponse(token=token, time_ms=time_ms).SerializeToString())
     is_at_end = position >= log.position
-    is_database_gone = is_at_end and bool(database) and database not in log.database_names
+    is_database_gone = is_at_end and bool(database) and database not in log.databases
     return _ChangeBatch(
         b"".join(parts), position, has_changes=bool(values), is_at_end=is_at_end, is_database_gone=is_database_gone
     )
@@ -438,33 +447,6 @@ def _read_class_checksums(store: Store, class_names: Iterable[str]) -> dict[str,
         for name in checksums.keys() & {definition.name for definition in schema.definition.classes}:
             checksums[name] = sum_checksums([tallies[cluster].checksum for cluster in schema.list_cluster_ids(name)])
     return checksums
-
-
-def _select_visible_changes(values: list[bytes], database: str) -> Iterator[bytes]:
-    """Filter encoded changes down to those that a watch of `database` may see."""
-    name = database.encode()
-    for value in values:
-        # A substring search is much faster than decoding the changes of other databases.
-        if name not in value:
-            continue
-        change = Change.FromString(value)
-        if not change.hidden and database in (change.database, change.schema.former_name):
-            yield _remove_hidden_parts(change).SerializeToString()
-
-
-def _remove_hidden_parts(change: Change) -> Change:
-    """Remove the fields that clients must not see or do not need. This modifies `change` in place."""
-    del change.key_owners[:]
-    for number in reversed(range(len(change.clusters))):
-        if change.clusters[number].hidden:
-            del change.clusters[number]
-    if change.schema.HasField("definition"):
-        definition = change.schema.definition
-        definition.ClearField("allocation")
-        for number in reversed(range(len(definition.clusters))):
-            if definition.clusters[number].importing:
-                del definition.clusters[number]
-    return change
 
 
 def split_into_fragments(answer: bytes, limit_bytes: int) -> Iterator[bytes]:

@@ -8,11 +8,13 @@ from collections.abc import Iterable
 from quiesce.errors import BatchTooLarge, InvalidRequest, UnknownDatabase
 from quiesce.internal.v1 import database_recovery_pb2, database_recovery_pb2_grpc
 from quiesce.limits import BATCH_OPERATIONS, REQUEST_ID_CHARACTERS
+from quiesce.records.schema import Schema
 from quiesce.v1 import databases_pb2, databases_pb2_grpc, records_pb2
 from quiesce.v1.access_pb2 import RIGHT_MONITOR, RIGHT_READ
 from quiesce_core.schema.patterns import check_pattern_steps, list_new_patterns
+from quiesce_core.schema.security import find_security_classes
 from quiesce_core.schema.system import SYSTEM
-from quiesce_core.server.access import CALLER, Caller
+from quiesce_core.server.access import CALLER, Caller, select_closed
 from quiesce_core.server.admission import get_max_response_bytes, paginate
 from quiesce_core.server.calls import Context
 from quiesce_core.server.shares import PRINCIPAL
@@ -23,7 +25,7 @@ from quiesce_node.api.validation import (
     validate_database_name,
     validate_used_ids,
 )
-from quiesce_node.api.views import ReadScheduler, ViewProvider
+from quiesce_node.api.views import ReadScheduler, ViewProvider, authorize_view
 from quiesce_node.serving.calls import ClientCalls
 from quiesce_node.serving.proposals import Proposer
 
@@ -49,7 +51,7 @@ class DatabasesService(databases_pb2_grpc.DatabasesServicer, database_recovery_p
         timeout_s = self._calls.admit_change(context, request)
         # A retry returns the current state of the database, whose definition may have grown large in the meantime.
         created = (await self._proposals.propose(timeout_s=timeout_s, create_database=request)).database
-        return strip_definition_if_too_large(created, get_max_response_bytes(request))
+        return _build_change_response(created, get_max_response_bytes(request))
 
     async def Drop(
         self, request: databases_pb2.DropDatabaseRequest, context: Context
@@ -92,7 +94,7 @@ class DatabasesService(databases_pb2_grpc.DatabasesServicer, database_recovery_p
         outcome = await self._proposals.propose(
             timeout_s=timeout_s, frees_space=frees_space, alter_schema=request, builds_indexes_in_steps=in_steps
         )
-        return strip_definition_if_too_large(outcome.database, limit)
+        return _build_change_response(outcome.database, limit)
 
     async def Publish(self, request: databases_pb2.PublishDatabaseRequest, context: Context) -> databases_pb2.Database:
         """Mark the import of a database as complete, which makes the database visible."""
@@ -101,7 +103,7 @@ class DatabasesService(databases_pb2_grpc.DatabasesServicer, database_recovery_p
         request = _copy_without_response_limit(request)
         timeout_s = self._calls.admit_change(context, request)
         outcome = await self._proposals.propose(timeout_s=timeout_s, publish_database=request)
-        return strip_definition_if_too_large(outcome.database, limit)
+        return _build_change_response(outcome.database, limit)
 
     async def SetKeyOwners(
         self, request: database_recovery_pb2.SetKeyOwnersRequest, context: Context
@@ -141,6 +143,8 @@ class DatabasesService(databases_pb2_grpc.DatabasesServicer, database_recovery_p
                     if not request.all:
                         listed = filter(_is_listed_by_default, listed)
                     visible = filter_visible_databases(CALLER.get(), listed)
+                    for database in visible:
+                        select_closed(view.get_schema(database.name).security).close_definition(database)
                 databases, token = paginate(request, visible, lambda database: database.name)
                 return databases_pb2.ListDatabasesResponse(databases=databases, next_page_token=token)
 
@@ -152,7 +156,14 @@ class DatabasesService(databases_pb2_grpc.DatabasesServicer, database_recovery_p
                 records_pb2.READ_CONSISTENCY_LINEARIZABLE, timeout_s, for_user_data=request.name != SYSTEM
             ) as view:
                 async with self._scheduler.run_inline(view):
+                    authorize_view(view, request.name)
                     return view.get_database(request.name)
+
+
+def _build_change_response(database: databases_pb2.Database, limit_bytes: int) -> databases_pb2.Database:
+    """Return the database that a command has produced, as the current caller may see it."""
+    closed = select_closed(find_security_classes(Schema(database)))
+    return strip_definition_if_too_large(closed.close_definition(database), limit_bytes)
 
 
 def _copy_without_response_limit[Change: (databases_pb2.AlterSchemaRequest, databases_pb2.PublishDatabaseRequest)](

@@ -297,6 +297,7 @@ def select_clusters_to_scan(
 
     Raises:
         UnknownClass: the class does not exist.
+        SecurityClassClosed: the class includes records that the caller may not read.
     """
     # Skip empty record clusters, because each seek into one would step over the same tombstones that follow it.
     filled_clusters = {cluster.id for cluster in database.clusters if cluster.records}
@@ -304,9 +305,14 @@ def select_clusters_to_scan(
         case "cluster":
             return [request.cluster]
         case "class_name":
-            return sorted(filled_clusters.intersection(view.list_class_clusters(request.database, request.class_name)))
+            clusters = sorted(
+                filled_clusters.intersection(view.list_class_clusters(request.database, request.class_name))
+            )
+            # Refuse a superclass of a security class before any records are sent.
+            view.closed.check_clusters(clusters)
+            return clusters
         case _:
-            return sorted(filled_clusters)
+            return sorted(filled_clusters - view.closed.clusters.keys())
 
 
 def generate_scan_responses(

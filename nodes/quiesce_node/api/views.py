@@ -34,7 +34,7 @@ from quiesce.limits import READ_RESPONSE_BYTES, VIEW_S
 from quiesce.records.changes import WatchToken
 from quiesce.v1 import changes_pb2, databases_pb2, records_pb2
 from quiesce_core.schema.system import SYSTEM
-from quiesce_core.server.access import CALLER, check_not_revoked
+from quiesce_core.server.access import CALLER, check_not_revoked, select_closed
 from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context, get_caller_timeout_s, get_remaining_timeout_s
 from quiesce_core.server.measurements import record_first_answer
@@ -45,7 +45,7 @@ from quiesce_node.serving.calls import ClientCalls
 from quiesce_node.state import ReplicatedState
 from quiesce_node.state.sessions import check_same_request
 from quiesce_node.store import StoreView
-from quiesce_node.store.engine import INDEXES, RECORDS
+from quiesce_node.store.engine import INDEXES, RECORDS, close_on_error
 from quiesce_node.store.view import LOOKUP_LIMIT
 
 ReadRequest = (
@@ -319,9 +319,10 @@ class OpenViews:
                 shared_view.close()
 
     async def _open_view(self, request: ReadRequest | records_pb2.OpenViewRequest, timeout_s: float) -> StoreView:
-        return await self._reads.open_view(
+        view = await self._reads.open_view(
             request.consistency, timeout_s, request.min_index, for_user_data=request.database != SYSTEM
         )
+        return _authorize_or_close(view, request.database)
 
     def build_watch_token(self, view: StoreView) -> changes_pb2.WatchToken | None:
         """Return the token for watching all changes made after a view, or None if the change log is disabled."""
@@ -348,9 +349,21 @@ class OpenViews:
             try:
                 # This timeout has no deadline. `SharedView.close` triggers it to cancel the read.
                 async with asyncio.timeout(None) as scope:
-                    yield await shared_view.share(_SCANNED_FAMILIES.get(type(request)), scope)
+                    view = await shared_view.share(_SCANNED_FAMILIES.get(type(request)), scope)
+                    yield _authorize_or_close(view, request.database)
             except TimeoutError:
                 raise ViewClosed(view=request.view, database=request.database) from None
+
+
+def authorize_view(view: StoreView, database: str) -> None:
+    """Limit a view to what the current caller may read in a database. Raises UnknownDatabase."""
+    view.closed = select_closed(view.get_schema(database).security)
+
+
+def _authorize_or_close(view: StoreView, database: str) -> StoreView:
+    with close_on_error(view.close):
+        authorize_view(view, database)
+    return view
 
 
 async def send_stream_message(context: Context, message: Any, stall_s: float) -> None:

@@ -18,11 +18,12 @@ from typing import Any, NamedTuple
 from quiesce.errors import LevelTooLow, NotApplied, QuiesceError, build_error_from_reason
 from quiesce.internal.v1 import peer_pb2
 from quiesce.text import clock_ms
+from quiesce.v1.access_pb2 import RIGHT_SECURITY
 from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import CALLER, USER_CALLS, check_not_revoked
-from quiesce_node.levels import set_and_check_level
+from quiesce_node.levels import guards_security_classes, set_and_check_level
 from quiesce_node.raft import Consensus
 from quiesce_node.serving.pacing import MAX_OUTCOME_WAIT_S, ProposalPacer, wait_for_proposal
 from quiesce_node.serving.promotion_check import PromotionCheck
@@ -245,7 +246,7 @@ class Proposer:
         if self.promotion_check.holds_writes and not is_control:
             await self.promotion_check.wait(timeout_s)
         header = self._build_command(level=level)
-        if level:
+        if level or header.closes_security:
             self._check_level(header)
         size = sum(map(len, writes))
 
@@ -287,6 +288,9 @@ class Proposer:
         # Set these even while the change log is off, because an in-flight command may turn it on.
         if (caller := CALLER.get()) is not None:
             command.user = caller.on_behalf_of or caller.name
+            # Only the state machine knows the schema that the command will meet, and the vertices that it will change.
+            if RIGHT_SECURITY not in caller.rights and guards_security_classes(self._level()):
+                command.closes_security = True
 
         # Network delays make the peers' clocks appear behind, so the local clock must agree that log time is ahead.
         if command.time_ms - clock_ms() > _MIN_CLOCK_LEAD_MS:

@@ -22,6 +22,7 @@ from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS, MAX_LOG_TIME_MS
 from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.schema.write_budget import WriteBudget
+from quiesce_node.levels import guards_security_classes
 from quiesce_node.state.change_details import encode_updated_fields, list_schema_edits, moves_records_between_classes
 from quiesce_node.state.pending import Changes
 from quiesce_node.state.working import WorkingState, WriteSet
@@ -190,6 +191,12 @@ def record_write(
         value += owners.SerializeToString(deterministic=True)
     if command.write.statement_continues:
         value += Change(statement_continues=True).SerializeToString()
+    if schema.security and guards_security_classes(working.state.level):
+        # A watch could not find this out later, when the class or the database may have been dropped.
+        changed_clusters = {keys.RECORD.unpack(key)[1] for key in write_set.pages}
+        value += Change(
+            security_clusters=sorted(changed_clusters & schema.security.clusters.keys())
+        ).SerializeToString()
     if write_set.previous:
         # The write read existing records, so it may have updated some.
         value += encode_updated_fields(schema, write_set, budget)

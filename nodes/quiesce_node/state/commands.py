@@ -224,6 +224,7 @@ def _apply_write_command(working: WorkingState, command: Command, position: Comm
             outcome.write,
             budget=budget,
             strict_values=strict_values,
+            closes_security=command.closes_security,
         )
         if working.state.change_log is not None:
             change_log.record_write(working, command, position.to_change_position(), schema, write_set, budget)
@@ -270,8 +271,14 @@ def _dispatch_command(working: WorkingState, command: Command, kind: str | None,
         databases.drop_database(working, command.drop_database)
         return Outcome(done=Done())
     if kind == "alter_schema":
-        in_steps = command.builds_indexes_in_steps
-        return Outcome(database=databases.alter_schema(working, command.alter_schema, index, in_steps=in_steps))
+        database = databases.alter_schema(
+            working,
+            command.alter_schema,
+            index,
+            in_steps=command.builds_indexes_in_steps,
+            closes_security=command.closes_security,
+        )
+        return Outcome(database=database)
     if kind == "replace_definition":
         databases.replace_database_definition(working, command.replace_definition, index)
         return Outcome(done=Done())

@@ -39,6 +39,7 @@ from quiesce_core.schema.changes import (
 )
 from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.schema.patterns import check_pattern_steps, list_class_patterns, list_new_patterns
+from quiesce_core.schema.security import check_security_unchanged
 from quiesce_core.schema.write_budget import WriteBudget, price_definition
 from quiesce_node.state.change_log import check_dictionary_keys
 from quiesce_node.state.used_ids import remember_used_ids
@@ -132,7 +133,9 @@ def remove_database(working: WorkingState, schema: CompiledSchema) -> None:
             del pending.counters[database_id, cluster]
 
 
-def alter_schema(working: WorkingState, request: AlterSchemaRequest, log_index: int, *, in_steps: bool) -> Database:
+def alter_schema(
+    working: WorkingState, request: AlterSchemaRequest, log_index: int, *, in_steps: bool, closes_security: bool
+) -> Database:
     """Apply a list of schema changes atomically, update the affected records and indexes, and return the definition.
 
     No other command is applied while this runs, so its work is priced and limited before anything is written:
@@ -145,6 +148,7 @@ def alter_schema(working: WorkingState, request: AlterSchemaRequest, log_index: 
 
     Raises:
         UnknownDatabase, InvalidSchemaChange, UnknownClass: one of the changes is invalid.
+        SecurityClassClosed: `closes_security` is set, and the changes affect a security class.
         UnfitValue: a class that contains vertices or edges is dropped without `unsafe`.
         DefinitionTooLarge: the definition would not fit in a message.
         BatchTooLarge: the changes together exceed the work budget.
@@ -161,6 +165,8 @@ def alter_schema(working: WorkingState, request: AlterSchemaRequest, log_index: 
     budget.spent += _check_definition_work(old_schema, new_schema)
 
     nonempty_clusters = set(working.list_filled_clusters(old_schema.id, old_schema.clusters))
+    if closes_security:
+        _check_security_classes(old_schema, new_schema, result.dropped_clusters, nonempty_clusters)
     dropped_with_class = _check_dropped_classes(old_schema, request, nonempty_clusters & set(result.dropped_clusters))
     _check_no_dangling_edges(old_schema, new_schema, nonempty_clusters - dropped_with_class)
     migration = index_entries.plan_index_changes(old_schema, new_schema, nonempty_clusters, result.dropped_clusters)
@@ -272,6 +278,18 @@ def _mark_new_indexes_as_building(result: SchemaResult) -> None:
         if definition.id in result.created_indexes and definition.maintained:
             definition.maintained = False
             definition.build.SetInParent()
+
+
+def _check_security_classes(
+    old_schema: CompiledSchema, new_schema: CompiledSchema, dropped_clusters: list[int], filled_clusters: set[int]
+) -> None:
+    """Raise SecurityClassClosed if a schema change affects a security class, except to define it for an import."""
+    security = old_schema.security
+    if old_schema.importing and filled_clusters.isdisjoint(security.clusters):
+        # The import may be somebody else's, so its records must not be diverted into an open class.
+        security.check_clusters(sorted(security.clusters.keys() - new_schema.security.clusters.keys()))
+    elif security or new_schema.security:
+        check_security_unchanged(old_schema, new_schema, dropped_clusters)
 
 
 def _check_dropped_classes(old_schema: CompiledSchema, request: AlterSchemaRequest, emptied: set[int]) -> set[int]:

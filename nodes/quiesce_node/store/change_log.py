@@ -6,7 +6,7 @@ docs/decisions/0118-the-change-log-stores-effects.md.
 """
 
 import struct
-from collections.abc import Callable, Container
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
@@ -15,6 +15,7 @@ from msgspec import Struct
 from quiesce.errors import ChangesTrimmed, DamagedStore
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.changes_pb2 import ChangeLogStatus
+from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_node.store.engine import Cursor, scan_range, translate_rocksdb_error
 from quiesce_node.store.keys import get_prefix_end, unpack_value
 
@@ -112,7 +113,7 @@ class ChangeLogView:
 
     Attributes:
         position: the last command that the store has applied.
-        database_names: the databases that exist at that position.
+        databases: the databases that exist at that position, by name.
     """
 
     def __init__(
@@ -121,11 +122,11 @@ class ChangeLogView:
         directory: Path,
         state: ChangeLogState,
         position: ChangePosition,
-        database_names: Container[str],
+        databases: Mapping[str, CompiledSchema],
     ) -> None:
         self.state = state
         self.position = position
-        self.database_names = database_names
+        self.databases = databases
         self._cursor = cursor
         self._directory = directory
 

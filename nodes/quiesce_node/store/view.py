@@ -7,6 +7,8 @@ import math
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import closing
+from functools import partial
+from operator import itemgetter
 from pathlib import Path
 from typing import NamedTuple
 
@@ -40,6 +42,7 @@ from quiesce.v1.records_pb2 import (
 )
 from quiesce_core._native import pack_records, pack_records_by_id
 from quiesce_core.schema.compiled_schema import CompiledSchema
+from quiesce_core.schema.security import NOTHING_CLOSED
 from quiesce_node.store import index_entries, keys
 from quiesce_node.store.engine import (
     INDEXES,
@@ -70,6 +73,10 @@ class StoreView:
     Any method may raise UnknownDatabase, DatabaseImporting if the database is still being imported, or DamagedStore if
     a checksum does not match. A view can be used from any thread, but supports only one record scan and one index scan
     at a time.
+
+    Attributes:
+        closed: the security classes that the reader may not use, in the database that it reads. Reading their records
+            or their own indexes raises SecurityClassClosed. The index of a superclass skips them.
     """
 
     def __init__(
@@ -90,6 +97,7 @@ class StoreView:
         # The earliest monotonic time at which the thread could reach its CPU time deadline.
         self._earliest_deadline_s = math.inf
         self._is_cancelled = False
+        self.closed = NOTHING_CLOSED
 
     def __enter__(self) -> StoreView:
         return self
@@ -202,7 +210,7 @@ class StoreView:
 
     def get_database(self, name: str) -> Database:
         """Return a database with the counters of its record clusters."""
-        return self._build_database_with_counters(self.get_schema(name))
+        return self.closed.close_definition(self._build_database_with_counters(self.get_schema(name)))
 
     def get_schema(self, name: str) -> CompiledSchema:
         """Return a database's compiled schema. Do not modify it."""
@@ -218,6 +226,7 @@ class StoreView:
             UnknownClass: there is no class with that name.
         """
         schema = self._get_readable_schema(database)
+        self.closed.check_class(class_name)
         return schema.list_cluster_ids(schema.get_class(class_name).name)
 
     # --- records
@@ -235,6 +244,7 @@ class StoreView:
 
         def find_key_prefix(cluster: int) -> bytes | None:
             """Return the record cluster's key prefix, or None to have its records reported as missing."""
+            self.closed.check_cluster(cluster)
             is_readable = cluster <= MAX_CLUSTER_ID and not schema.is_cluster_importing(cluster)
             return keys.CLUSTER.pack(schema.id, cluster) if is_readable else None
 
@@ -266,6 +276,7 @@ class StoreView:
         schema = self._get_readable_schema(database)
         if schema.get_cluster(cluster).importing:
             raise UnknownRecordCluster(cluster=cluster, database=database)
+        self.closed.check_cluster(cluster)
         begin, end = keys.get_cluster_range(schema.id, cluster)
         if after is not None:
             begin = keys.RECORD.pack(schema.id, cluster, min(after, MAX_POSITION) + 1)
@@ -295,7 +306,7 @@ class StoreView:
             ReadTooCostly: the CPU time limit was reached before the first record was read.
         """
         schema = self._get_readable_schema(database)
-        plan = plan_index(schema.id, schema.get_queryable_index(index_name))
+        plan = self._plan_index(schema, index_name)
         limit = limit or LOOKUP_LIMIT
         remaining_bytes = READ_RESPONSE_BYTES if max_bytes is None else max_bytes
         index_keys = [
@@ -309,10 +320,14 @@ class StoreView:
         rids_by_key: dict[bytes, list[tuple[int, int]]] = {key: [] for key in absent_keys}
 
         def read_rids(key: bytes) -> Iterator[tuple[int, int]]:
-            if not has_twins:
-                return self._read_stored_rids(plan.unique, key)
-            twins = (key, *list_all_twins(plan, key, schema))
-            return (rid for twin in twins for rid in self._read_stored_rids(plan.unique, twin))
+            if has_twins:
+                twins = (key, *list_all_twins(plan, key, schema))
+                rids: Iterator[tuple[int, int]] = (
+                    rid for twin in twins for rid in self._read_stored_rids(plan.unique, twin)
+                )
+            else:
+                rids = self._read_stored_rids(plan.unique, key)
+            return self._skip_closed(rids, itemgetter(0)) if self.closed.clusters else rids
 
         matches: list[LookupMatch] = []
         has_any_record = False
@@ -359,7 +374,7 @@ class StoreView:
             ReadTooLarge: the first entry and its record exceed `max_bytes`.
         """
         schema = self._get_readable_schema(request.database)
-        plan = plan_index(schema.id, schema.get_queryable_index(request.index_name))
+        plan = self._plan_index(schema, request.index_name)
         response = ReadRangesResponse(index=self.index)
         limit = min(request.limit or INDEX_PAGE_ENTRIES, INDEX_PAGE_ENTRIES)
         page_bytes = min(max_bytes, _RANGE_PAGE_BYTES)
@@ -411,7 +426,8 @@ class StoreView:
                 ranges.append((begin, end))
 
         def scan_rows(rows: RdictIter) -> Iterator[tuple[bytes, bytes]]:
-            for key, value in scan_ranges(Cursor(rows), ranges, self._directory, descending=request.descending):
+            entries = scan_ranges(Cursor(rows), ranges, self._directory, descending=request.descending)
+            for key, value in self._skip_closed(entries, partial(_read_entry_cluster, index)):
                 yield key[len(index.prefix) :], value
 
         return self._scan_with_iterator(INDEXES, scan_rows)
@@ -440,8 +456,9 @@ class StoreView:
             UnknownIndex, IndexNotBuilt, IndexNotMaintained: the index cannot be queried.
         """
         schema = self._get_readable_schema(database)
-        plan = plan_index(schema.id, schema.get_queryable_index(index_name))
+        plan = self._plan_index(schema, index_name)
         rows = self._scan_range(INDEXES, plan.prefix, keys.get_prefix_end(plan.prefix))
+        rows = self._skip_closed(rows, partial(_read_entry_cluster, plan), has_time_limit=False)
         return self._batch_index_entries(rows, plan.unique, len(plan.prefix), batch_size)
 
     def _batch_index_entries(
@@ -461,6 +478,25 @@ class StoreView:
             yield entries
 
     # --- internal
+
+    def _plan_index(self, schema: CompiledSchema, index_name: str) -> IndexPlan:
+        """Return the plan of an index that the reader may query."""
+        return plan_index(schema.id, schema.get_queryable_index(index_name, self.closed))
+
+    def _skip_closed[Item](
+        self, items: Iterator[Item], get_cluster: Callable[[Item], int], *, has_time_limit: bool = True
+    ) -> Iterator[Item]:
+        """Drop the index entries of closed records. Raises ReadTooCostly, because a page cannot end at such a key."""
+        closed_clusters = self.closed.clusters
+
+        def skip() -> Iterator[Item]:
+            for count, item in enumerate(items, 1):
+                if get_cluster(item) not in closed_clusters:
+                    yield item
+                elif has_time_limit and self.is_out_of_time():
+                    raise ReadTooCostly(count=count, seconds=READ_CPU_S)
+
+        return skip() if closed_clusters else items
 
     def _get_readable_schema(self, name: str) -> CompiledSchema:
         schema = self.get_schema(name)
@@ -520,6 +556,12 @@ class StoreView:
 def _decode_record(cluster: int, position: int, value: bytes) -> Record:
     version, kind, body = keys.split_record(value)
     return Record(cluster=cluster, position=position, version=version, kind=kind, body=body)  # type: ignore[arg-type]
+
+
+def _read_entry_cluster(index: IndexPlan, row: tuple[bytes, bytes]) -> int:
+    key, value = row
+    cluster: int = keys.ENTRY_RID.unpack(value if index.unique else key[-keys.ENTRY_RID.size :])[0]
+    return cluster
 
 
 def _decode_rid(raw: bytes) -> RecordId:

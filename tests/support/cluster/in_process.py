@@ -10,8 +10,11 @@ from typing import Any, NamedTuple, Protocol, Self
 from quiesce import Client
 from quiesce.internal.v1.peer_pb2 import Command, Outcome
 from quiesce.rpc.credentials import resolve_credentials
+from quiesce.v1.access_pb2 import Role
 from quiesce.v1.databases_pb2 import Database, SchemaChange
 from quiesce.v1.records_pb2 import Record
+from quiesce.v1.users_pb2 import User
+from quiesce_core.server.access import CALLER, Caller
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_node.serving.proposals import raise_on_failure
@@ -67,6 +70,7 @@ class InProcessCluster(Faults):
     def __init__(self, storage: Path | Replica | None = None, *, size: int = 1) -> None:
         super().__init__()
         self.lineage = Lineage(CLUSTER_ID, CLUSTER_ID)
+        self._caller: Caller | None = None
         self.listeners = {node: Listener(partial(self._get_services, node)) for node in range(1, size + 1)}
         self.members = {node: listener.address for node, listener in self.listeners.items()}
         self.addresses = ",".join(self.members.values())
@@ -134,7 +138,13 @@ class InProcessCluster(Faults):
         with asyncio.Runner(loop_factory=JumpingLoop) as runner:
             return runner.run(run())
 
+    def use_role(self, role: Role.ValueType | None) -> None:
+        """Make the handlers see a user with this role, or none. The rights that methods declare are not checked."""
+        self._caller = None if role is None else Caller.from_user(User(name="ada", roles=[role]))
+
     def _get_services(self, node: int) -> NodeServices:
+        # This runs in the task that serves the call.
+        CALLER.set(self._caller)
         loop = asyncio.get_running_loop()
         if loop not in self._services:
             self._services[loop] = {

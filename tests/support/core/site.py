@@ -74,6 +74,8 @@ class BackedUpDatabase(SqlDatabase):
         self.before_write: Callable[[], object] = lambda: None
         self.after_write: Callable[[], object] = lambda: None
         self.cluster.hooks = {"write": lambda *_: self.before_write(), "write_answer": lambda *_: self.after_write()}
+        # Whether the user of recoveries lacks the `security` right.
+        self.closes_security = False
         # What the last recovery has done.
         self.attempt = RecordingAttempt()
         self.changes: list[PlannedRecord] = []
@@ -127,7 +129,11 @@ class BackedUpDatabase(SqlDatabase):
     ) -> RecoveryReport:
         earlier = self.attempt if continues else RecordingAttempt()
         attempt = self.attempt = replace(
-            earlier, job_id=f"recovery-{self.replica.state.applied}", changes=[], schema_changes=[]
+            earlier,
+            job_id=f"recovery-{self.replica.state.applied}",
+            closes_security=self.closes_security,
+            changes=[],
+            schema_changes=[],
         )
         self.changes = attempt.changes
         self.cluster.calls.clear()

@@ -15,10 +15,12 @@ from quiesce.records.schema import Schema
 from quiesce.sql.database_access import fetch_records
 from quiesce.sql.expressions.conversion import is_collection, list_items
 from quiesce.text import format_amount
+from quiesce.unicode import to_lower_case
 from quiesce.v1.databases_pb2 import IndexDefinition
 from quiesce_cli.terminal.console.session import ConsoleSession
 from quiesce_cli.terminal.output import Output
 from quiesce_core.orientdb.record_ids import RidSet
+from quiesce_core.schema.security import describe_withheld_classes, find_security_classes, list_withheld_classes
 
 # Maximum number of problems to list.
 MAX_LISTED_PROBLEMS = 20
@@ -38,6 +40,8 @@ class _SuspectLink(NamedTuple):
 class _CheckState:
     """The results of the check so far."""
 
+    # The record clusters that the user may not read. Links to them are not checked.
+    closed_clusters: frozenset[int]
     records: RidSet = field(default_factory=RidSet)
     record_count: int = 0
     link_count: int = 0
@@ -59,7 +63,10 @@ def check_database(session: ConsoleSession, output: Output) -> None:
         CheckFailed: the check found problems.
     """
     schema = session.fetch_schema()
-    state = _CheckState()
+    state = _CheckState(schema.closed_clusters)
+    closed_classes = find_security_classes(schema).classes if schema.closed_clusters else {}
+    if withheld := list_withheld_classes(schema):
+        output.print_message(f"Note: {describe_withheld_classes(withheld)}.")
     output.print_message("Checking records...")
     for record in _scan_records(session):
         state.records.add([record.rid.parts])
@@ -69,7 +76,7 @@ def check_database(session: ConsoleSession, output: Output) -> None:
 
     output.print_message("Checking indexes...")
     for index in schema.definition.indexes:
-        if index.maintained:
+        if index.maintained and to_lower_case(index.class_name) not in closed_classes:
             _check_index(session, schema, index, state)
 
     for text in state.listed_problems:
@@ -108,7 +115,7 @@ def _check_links(session: ConsoleSession, schema: Schema, state: _CheckState) ->
 
         for path, link in _iter_links(document, ""):
             state.link_count += 1
-            if link.parts not in state.records:
+            if link.parts not in state.records and link.cluster not in state.closed_clusters:
                 suspect_links.append(_SuspectLink(record.rid, path, link))
         class_name = document.class_name
         # "E" is the base class of all edges.
@@ -156,7 +163,11 @@ def _check_edges(session: ConsoleSession, edges: list[tuple[RID, Document]], sta
     a negative cluster, which never refer to a stored record.
     """
     endpoints = [edge.get(name) for _, edge in edges for name in ("out", "in")]
-    vertex_rids = {endpoint for endpoint in endpoints if isinstance(endpoint, RID)}
+    vertex_rids = {
+        endpoint
+        for endpoint in endpoints
+        if isinstance(endpoint, RID) and endpoint.cluster not in state.closed_clusters
+    }
     links_by_vertex: dict[RID, frozenset[RID]] = {}
     for record in _read_records(session, [vertex_rid for vertex_rid in vertex_rids if vertex_rid.cluster >= 0]):
         # Accept a link in any field of the vertex, because the field name depends on the program that wrote the edge.

@@ -376,6 +376,7 @@ class Database(base.DatabaseBase):
 
         Args:
             class_name: the class to scan. If neither this nor `cluster` is set, the whole database is scanned.
+                Only for administrators does that include OrientDB's security classes, such as `OUser`.
             cluster: the id of a record cluster.
             stale: read from any serving node without a quorum check. The result may miss the latest writes.
             min_index: see `get`.

@@ -37,7 +37,7 @@ class AsyncOrientDbFiles(ServiceClient):
             database: the name of the database to create.
             on_progress: called with each progress update. It runs in the client's event loop, and must not block.
             **settings: options of `quiesce import`, such as `merge=True`, `dry_run=True`, `on_error="skip"`,
-                `include_classes=["Person"]`, `exclude_classes`, `preserve_rids` and `time_zone`.
+                `include_classes=["Person"]`, `exclude_classes`, `preserve_rids`, `time_zone` and `allow_restricted`.
 
         Returns:
             The report that `quiesce import --output json` prints, including the number of `records`.

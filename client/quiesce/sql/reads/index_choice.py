@@ -100,6 +100,9 @@ def choose_indexes(
     """
     if not schema.has_index_entries or not schema.definition.indexes or (where is None and not order_by):
         return IndexChoice()
+    if schema.closed_clusters and schema.count_records(schema.closed_clusters & {*schema.list_cluster_ids(class_name)}):
+        # An index would silently skip the records that the user may not read, whereas a scan is refused.
+        return IndexChoice()
     chooser = _IndexChooser(class_name, schema, context)
     filters = chooser.choose_filters(where)
     if filters and _get_selectivity(filters).has_few_records:

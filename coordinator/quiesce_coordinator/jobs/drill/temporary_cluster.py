@@ -170,7 +170,9 @@ class TemporaryCluster:
         self, assertions: Sequence[DrillAssertion], on_progress: Callable[[], None]
     ) -> list[str]:
         """Run the assertions in a child process. For each, return why it failed, or an empty string if it passed."""
-        child = await self._start_child(ASSERTION_CHECK, AssertionTask(self._address, assertions), ASSERTION_S)
+        # Whoever may write an assertion could otherwise guess a password hash, one result at a time.
+        task = AssertionTask(self._address, assertions)
+        child = await self._start_child(ASSERTION_CHECK, task, ASSERTION_S, closes_security=True)
         problems: list[str] = []
         try:
             async for problem in child:
@@ -221,10 +223,12 @@ class TemporaryCluster:
             raise build_disk_error("statvfs", self._directory, error) from error
 
     async def _start_child[Result](
-        self, program: ChildProgram[Result], task: object, step_s: float | None
+        self, program: ChildProgram[Result], task: object, step_s: float | None, *, closes_security: bool = False
     ) -> Child[Result]:
         silence_s = None if step_s is None else step_s * _SILENCE_FACTOR
-        child = run_child(program, task, silence_s=silence_s, directory=self._directory)
+        child = run_child(
+            program, task, silence_s=silence_s, directory=self._directory, closes_security=closes_security
+        )
         return await self._resources.enter_async_context(child)
 
     async def _start_node(self) -> None:

@@ -52,7 +52,8 @@ class _SupervisedAttempt(RecoveryAttempt):
     """An attempt that reports to the coordinator, and reads the stored job to check that it was not superseded."""
 
     def __init__(self, job: Job, task: RecoveryTask, client: DaemonClient, parent: Parent[JobProgress]) -> None:
-        super().__init__(job.id, job.attempts, job.recovery.version_floor, job.recovery.start_index)
+        recovery = job.recovery
+        super().__init__(job.id, job.attempts, recovery.version_floor, recovery.start_index, recovery.closes_security)
         self._document = task.document
         self._client = client
         self._parent = parent

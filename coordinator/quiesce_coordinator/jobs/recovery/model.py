@@ -32,10 +32,10 @@ class RecoveryTask(msgspec.Struct, frozen=True):
     document: tuple[int, int] | None
 
 
-def hide_record_values(job: Job) -> None:
-    """Redact, in place, the parts of a job that only callers with the `read` right may see."""
+def hide_record_values(job: Job, replacement: str) -> None:
+    """Redact, in place, the parts of a job that may contain record values."""
     if job.recovery.request.selection.where:
-        job.recovery.request.selection.where = HIDDEN_TEXT
+        job.recovery.request.selection.where = replacement
     if job.error.shows_records:
         for name in job.error.fields.keys() - _NAME_FIELDS:
-            job.error.fields[name] = HIDDEN_TEXT
+            job.error.fields[name] = replacement

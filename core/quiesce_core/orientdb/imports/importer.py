@@ -45,6 +45,7 @@ from quiesce.text import format_duration
 from quiesce.v1.databases_pb2 import Database, DatabaseState, SchemaChange
 from quiesce_core.orientdb.imports.check import ImportCheck, ImportFaults, ignore_malformed_record
 from quiesce_core.orientdb.imports.days import DayConverter, ImportZones, choose_time_zones
+from quiesce_core.orientdb.imports.inactive_features import refuse_restricted_records
 from quiesce_core.orientdb.imports.merging import DatabaseMerge
 from quiesce_core.orientdb.imports.plan import (
     ImportPlan,
@@ -89,8 +90,8 @@ async def import_database(
     Raises:
         InvalidDatabaseName, DatabaseExists, UnknownDatabase, DatabaseNotEmpty, UnfinishedImport, InvalidRequest: raised
             before the file is read.
-        MalformedExport, TruncatedExport, UnknownExportVersion, FileUnusable, MergeConflict: raised before anything is
-            created.
+        MalformedExport, TruncatedExport, UnknownExportVersion, FileUnusable, MergeConflict, RestrictedRecords: raised
+            before anything is created.
         UnfitRecordInExport, DuplicateKeyInExport, TimeZoneRequired, ...: the import dropped all that it had created.
         ImportLeftBehind: the import failed, and so did the cleanup.
         OutcomeUnknown: the connection was lost during the last step. Everything may have been imported.
@@ -130,6 +131,8 @@ class _Importer:
         await self._survey_file()
         survey.target_classes = list(target.classes) if target is not None else []
         select_for_import(survey, options)
+        if not options.allow_restricted:
+            refuse_restricted_records(survey)
         await asyncio.to_thread(check_pattern_steps, self._database, list_class_patterns(survey.classes))
         try:
             if target is not None:

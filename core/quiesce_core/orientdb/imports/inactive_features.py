@@ -2,13 +2,14 @@
 
 from collections.abc import Iterable, Iterator
 
-from quiesce.errors import QuiesceError
+from quiesce.errors import QuiesceError, RestrictedRecords
 from quiesce.records.schema import Schema
 from quiesce.sql.writes.properties import check_default
 from quiesce.text import format_amount
 from quiesce.unicode import to_lower_case
 from quiesce.v1.databases_pb2 import Database
 from quiesce_core.orientdb.imports.plan import ImportPlan
+from quiesce_core.orientdb.survey import ExportSurvey
 from quiesce_core.schema.patterns import compile_pattern
 
 _MAX_LISTED_NAMES = 20
@@ -35,6 +36,22 @@ def describe_inactive_features(plan: ImportPlan) -> list[str]:
         *_describe_indexes(plan),
         *_describe_time_zone(plan, schema),
     ]
+
+
+def refuse_restricted_records(survey: ExportSurvey) -> None:
+    """Raise RestrictedRecords if the import includes records of subclasses of ORestricted."""
+    # In a merge, a class may be restricted in the file, in the database, or in both.
+    hierarchies = [Schema(Database(classes=classes)) for classes in (survey.classes, survey.target_classes)]
+    restricted_names = {name for schema in hierarchies for name in schema.get_subclass_names("ORestricted")}
+    restricted_names |= hierarchies[0].collect_descendants(restricted_names)
+    counts = {
+        definition.name: sum(survey.counts.get(cluster_id, 0) for cluster_id in definition.cluster_ids)
+        for definition in survey.classes
+        if to_lower_case(definition.name) in restricted_names
+    }
+    if total := sum(counts.values()):
+        classes = _join_names(name for name, count in counts.items() if count)
+        raise RestrictedRecords(file=survey.path, records=format_amount(total, "records"), classes=classes)
 
 
 def _join_names(names: Iterable[str]) -> str:
@@ -97,7 +114,10 @@ def _describe_records(plan: ImportPlan, schema: Schema) -> Iterator[str]:
         if count := count_records(class_name):
             yield f"{kind} are imported as plain records ({format_amount(count, 'records')} of {class_name}): {effect}"
     if schema.find_class("OUser"):
-        yield "OUser, ORole and security policies grant no rights in Quiesce, and new OUser passwords are not hashed"
+        yield (
+            "only administrators can use OUser, ORole and security policies. They grant no rights in Quiesce, and new "
+            "OUser passwords are not hashed"
+        )
 
 
 def _describe_indexes(plan: ImportPlan) -> Iterator[str]:

@@ -60,7 +60,7 @@ class SchemaUndo:
         live = self._live.schema
         self._plan = self._planner.plan(live, record_counts)
         # If the nodes would reject the final definition, fail now instead of after the records.
-        self._preview(self._plan.final)
+        self.final_schema = self._preview(self._plan.final)
         # The schema under which the records are written.
         self.relaxed_schema = self._preview(self._plan.relaxed)
         self.clusters_to_drop = live.clusters.keys() - {cluster.id for cluster in self._plan.final.clusters}

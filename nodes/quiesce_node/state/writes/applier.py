@@ -68,18 +68,19 @@ def apply_write_request(
     *,
     budget: WriteBudget,
     strict_values: bool,
+    closes_security: bool,
 ) -> None:
     """Execute the operations of a write request, collect their effects in `write_set`, and fill in `response`.
 
     On success, the caller commits the write set. On error, it must discard both the write set and the response.
     `encoded` is the serialized request, which the native fast path reads. All work is charged to `budget`.
-    `strict_values` enables the rules of `levels.has_strict_values`.
+    `strict_values` enables the rules of `levels.has_strict_values`, and `closes_security` refuses the security classes.
 
     Raises:
         QuiesceError: one of UnknownClass, UnknownRecordCluster, UnknownRecord, UnknownIndex, IndexNotMaintained,
             StaleVersion, PositionTaken, DuplicateKey, InvalidDocument, InvalidRequest, ConstraintViolated,
             DatabaseImporting, DatabaseNotImporting, DatabaseReplaced, BatchTooLarge, RecordTooLarge, EngineCluster,
-            InvalidEdge, UnknownVertexKey, EdgeFieldChanged, VertexHasEdges.
+            InvalidEdge, UnknownVertexKey, EdgeFieldChanged, VertexHasEdges, SecurityClassClosed.
     """
     # A client can specify the id (0 accepts any), to detect that another database has taken over the name.
     if request.database_id not in (0, schema.id):
@@ -88,7 +89,9 @@ def apply_write_request(
     budget.pay_for_request(len(operations), len(encoded))
     response.index = log_index
 
-    draft = WriteDraft(write_set, schema, log_index, budget, strict_values=strict_values)
+    draft = WriteDraft(
+        write_set, schema, log_index, budget, strict_values=strict_values, closes_security=closes_security
+    )
     try:
         if not _try_native_creates(draft, operations, encoded, response):
             _WriteApplier(draft, response).apply_operations(operations)
@@ -122,6 +125,7 @@ def _try_native_creates(
     if draft.strict_values and plan.unsupported_patterns:
         return False
     cluster = plan.default_cluster
+    draft.closed.check_cluster(cluster)
     first_position, record_count = write_set.get_counter(database_id, cluster)
     next_position = first_position + len(operations)
     # The general path also reports writes to OrientDB's internal record clusters, and running out of positions.
@@ -352,6 +356,7 @@ class _WriteApplier:
         if not schema.is_cluster_importing(cluster):
             raise DatabaseNotImporting(database=schema.name)
         schema.check_cluster_exportable(cluster)
+        self.draft.closed.check_cluster(cluster)
 
         positions, bodies, records = parse_bulk_load(schema.id, bulk_load)
         next_position, count = write_set.get_counter(schema.id, cluster)
@@ -521,7 +526,9 @@ class _WriteApplier:
             raise InvalidRequest(detail="an expectation is empty")
         if self.schema.importing:
             raise DatabaseImporting(database=self.schema.name)
-        plan = plan_index(self.schema.id, self.schema.get_queryable_index(expect.free_key.index_name))
+        plan = plan_index(
+            self.schema.id, self.schema.get_queryable_index(expect.free_key.index_name, self.draft.closed)
+        )
         if not plan.unique:
             raise InvalidRequest(detail=f"`free_key` requires a unique index, and index `{plan.name}` is not unique")
         self.budget.pay_for_free_key(plan, expect.free_key.key)
@@ -542,6 +549,7 @@ class _WriteApplier:
         if create.HasField("cluster") and schema.is_cluster_importing(create.cluster):
             raise UnknownRecordCluster(cluster=create.cluster, database=schema.name)
         cluster, plan = self._find_record_cluster(create)
+        self.draft.closed.check_cluster(cluster)
         if cluster in schema.engine_clusters:
             schema.check_cluster_exportable(cluster)
         return cluster, plan

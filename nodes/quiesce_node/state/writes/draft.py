@@ -8,6 +8,7 @@ from quiesce.errors import DatabaseImporting, InvalidRequest, StaleVersion, Unkn
 from quiesce.indexing import IndexPlan, build_index_entries
 from quiesce_core.schema.compiled_schema import ClassPlan, CompiledSchema
 from quiesce_core.schema.constraints import Constraint, check_constraints, check_read_only_unchanged
+from quiesce_core.schema.security import NOTHING_CLOSED
 from quiesce_core.schema.write_budget import WriteBudget
 from quiesce_node.state.index_changes import IndexChanges
 from quiesce_node.state.working import WriteSet
@@ -20,12 +21,21 @@ class WriteDraft:
     """One write request in progress. Its effects are collected in `write_set`."""
 
     def __init__(
-        self, write_set: WriteSet, schema: CompiledSchema, log_index: int, budget: WriteBudget, *, strict_values: bool
+        self,
+        write_set: WriteSet,
+        schema: CompiledSchema,
+        log_index: int,
+        budget: WriteBudget,
+        *,
+        strict_values: bool,
+        closes_security: bool,
     ) -> None:
         self.write_set = write_set
         self.schema = schema
         self.budget = budget
         self.strict_values = strict_values
+        # The security classes that this write must not touch. Whoever imports a database may load its users.
+        self.closed = schema.security if closes_security and not schema.importing else NOTHING_CLOSED
         # Whether a DATE may be stored in two forms, which count as one value. See `quiesce.date_keys`.
         self.has_twin_dates = strict_values and schema.time_zone_name != "UTC"
         # The unique keys whose twins `finish` must check.
@@ -69,6 +79,7 @@ class WriteDraft:
 
         Raises:
             UnknownRecord: the record does not exist.
+            SecurityClassClosed: the caller may not use the record.
             StaleVersion: `expected_version` is set and does not match.
         """
         # Data that is still being imported is hidden from clients.
@@ -76,6 +87,7 @@ class WriteDraft:
             raise DatabaseImporting(database=self.schema.name)
         if self.schema.get_cluster(cluster).importing:
             raise UnknownRecordCluster(cluster=cluster, database=self.schema.name)
+        self.closed.check_cluster(cluster)
         key = RECORD.pack(self.schema.id, cluster, position)
         if read is None:
             read = self.write_set.get_record

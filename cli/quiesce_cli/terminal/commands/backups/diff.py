@@ -37,6 +37,7 @@ from quiesce_core.recovery.diff import (
     field_to_json,
     open_current_state,
 )
+from quiesce_core.schema.security import describe_withheld_classes
 
 _SIGNS: dict[ChangeKind, str] = {"added": "+", "removed": "-", "changed": "~"}
 _MAX_VALUE_WIDTH = 80
@@ -137,6 +138,8 @@ def run_diff(
                 "Note: the database was replaced or belongs to another cluster, "
                 "so records with the same id may be unrelated."
             )
+        if diff.omitted_classes:
+            output.print_message(f"Note: {describe_withheld_classes(diff.omitted_classes)}.")
         # Iterate even if no records are printed, because this computes the counts for the summary.
         for difference in diff.iter_records():
             if records or fields:

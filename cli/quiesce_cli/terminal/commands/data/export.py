@@ -230,7 +230,12 @@ def _export_parquet(
         f"{format_size(manifest.bytes)}, in {format_amount(len(manifest.datasets), 'datasets')} "
         f"under {destination.location}"
     )
-    notes = (f"Note: {note}." for dataset in manifest.datasets for note in _list_dataset_notes(dataset))
+    notes = [f"Note: {note}." for dataset in manifest.datasets for note in _list_dataset_notes(dataset)]
+    if manifest.omitted_classes:
+        notes.append(
+            f"Note: the records of {', '.join(manifest.omitted_classes)} are omitted. An administrator can export "
+            "these security classes with --include-class."
+        )
     text = "\n".join(map(escape_to_single_line, (summary, *notes)))
     output.print_result(manifest, text, location=str(destination.location))
 
