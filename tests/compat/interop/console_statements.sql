@@ -105,7 +105,7 @@ select distinct timezone from City where country.iso = 'US';
 
 -- computing
 select population * 2 as a, population / 2 as b, population + 0.5 as c, areakm2 / 7 as d, areakm2 * 1.5 as e from Country where iso = 'IT';
-select 2147483647 + 1 as a, 2147483647 * 2 as b, 7 / 2 as c, 8 / 2 as d, 7 % 3 as e, 1.5 + 1 as f, 10 / 4.0 as g, 3000000000 as h;
+select 2147483647 + 1 as a, 46340 * 46340 as b, 7 / 2 as c, 8 / 2 as d, 7 % 3 as e, 1.5 + 1 as f, 10 / 4.0 as g, 3000000000 as h;
 select name + 1 as a, name + '-' + iso as b, nosuch + 1 as c, nosuch * 2 as d, nosuch - 1 as e from Country where iso = 'IT';
 select coalesce(nosuch, name) as a, ifnull(nosuch, 3) as b, name.toUpperCase() as c, name.toLowerCase().substring(1, 3) as d, name.indexOf('a') as e, name.charAt(0) as f, name.right(2) as g, name.replace('a', 'b') as h, population.asString() as i from Country where iso < 'B';
 

@@ -29,6 +29,7 @@ from quiesce.sql.expressions.conversion import (
     unwrap_column,
 )
 from quiesce.sql.expressions.graph import GRAPH_FUNCTIONS
+from quiesce.sql.expressions.operators import apply_arithmetic
 from quiesce.sql.expressions.values import is_multi_value, list_values
 from quiesce.sql.rows import SqlRow
 from quiesce.sql.syntax import (
@@ -56,7 +57,7 @@ type RunSelect = Callable[[Select], Iterable[SqlRow]]
 # Each name is the first cell of a row in docs/sql.md.
 FRACTIONS = "a FLOAT compared with a DOUBLE or DECIMAL, a DOUBLE with a DECIMAL"
 NUMBER_TYPES = "equal numbers of different types in collections, groups, `min` and `max`"
-OVERFLOW = "a number that does not fit the type of the other operand, or of a `sum`"
+OVERFLOW = "a number that does not fit the type of the other operand, of a result, or of a `sum`"
 NEGATIVE_ZERO = "`-0.0 = 0.0`"
 TIME_TEXTS = "a time string in a format other than `2020-01-02 05:00:00`"
 SUBQUERIES = "a subquery, a list of one item or a document of one field in the place of a value"
@@ -101,6 +102,7 @@ _BY_POSITION = ("length", "left", "right", "substring", "charat", "indexof", "re
 _ON_TEXTS = (*_BY_POSITION, "touppercase", "tolowercase", "trim", "append", "prefix", "asstring", "+", "LIKE")
 # They return one of their arguments.
 _CHOOSING_FUNCTIONS = ("coalesce", "ifnull", "if")
+_SMALL_INTEGERS = (ValueType.BYTE, ValueType.SHORT, ValueType.INTEGER)
 _AGGREGATES = ("min", "max", "sum", "avg")
 _SET_FUNCTIONS = ("set", "intersect", "difference", "symmetricdifference")
 _COLLECTION_OPERATIONS = (*_SET_FUNCTIONS, "unionall", "list", "map", "first", "last", "UNWIND")
@@ -316,6 +318,7 @@ def _inspect_values(operator: str, values: list[Any]) -> Iterator[str]:
     if operator in (*_SINGLE, *_MEMBERSHIP):
         yield from _inspect_comparison(operator, *values)
     yield from _inspect_texts(operator, values)
+    yield from _inspect_integer_result(operator, values)
     if operator == "CHAIN" and first is None:
         yield NULL_CHAINS
     if operator == "replace" and any(value is None for value in values):
@@ -369,6 +372,11 @@ def _inspect_texts(operator: str, values: list[Any]) -> Iterator[str]:
         yield TEXT_OF_OBJECTS
     if operator in _BY_POSITION and any(ord(character) > 0xFFFF for character in to_java_text(values)):
         yield SURROGATES
+
+
+def _inspect_integer_result(operator: str, values: list[Any]) -> Iterator[str]:
+    if operator in ("+", "-", "*", "/") and all(get_type(value) in _SMALL_INTEGERS for value in values) and values[1]:
+        yield from _inspect_number_size(apply_arithmetic(operator, *values), 1 << 31)
 
 
 def _inspect_number_size(value: Any, limit: int) -> Iterator[str]:

@@ -49,13 +49,14 @@ _HALF_RANGES = {int: 1 << 30, Long: 1 << 62}
 
 
 def apply_arithmetic(operator: str, left: Any, right: Any) -> Any:
-    """Evaluate `left operator right` by OrientDB's rules. An INTEGER overflows as in Java.
+    """Evaluate `left operator right` by OrientDB's rules. A result that is too large for an INTEGER is a LONG.
 
     `||` concatenates collections. `+` and `-` also accept null and times, and `+` concatenates any other values as
     strings. All remaining combinations yield null.
 
     Raises:
-        UnfitValue: an integer or decimal is divided by zero, or a time is combined with anything but a number or time.
+        UnfitValue: an integer or decimal is divided by zero, a result is too large for a LONG, or a time is combined
+            with anything but a number or time.
     """
     if operator == "||":
         return _concatenate(left, right)
@@ -116,10 +117,7 @@ def _apply_to_times(operator: str, left: Any, right: Any) -> Any:
 
 def _apply_to_numbers(operator: str, left: Any, right: Any) -> Any:
     try:
-        match get_wider_type(left, right):
-            case ValueType.LONG:
-                result = _apply_to_integers(operator, int(left), int(right))
-                return Long(_wrap_overflow(result, 64)) if isinstance(result, int) else result
+        match wider_type := get_wider_type(left, right):
             case ValueType.FLOAT:
                 return to_float32(_apply_to_floats(operator, to_float32(left), to_float32(right)))
             case ValueType.DOUBLE:
@@ -128,24 +126,20 @@ def _apply_to_numbers(operator: str, left: Any, right: Any) -> Any:
                 decimal = _apply_to_decimals(operator, Decimal(left), Decimal(right))
                 # Java has no negative zero.
                 return decimal or decimal.copy_abs()
-        return _apply_to_int32(operator, int(left), int(right))
+        return _fit_integer(_apply_to_integers(operator, int(left), int(right)), is_long=wider_type is ValueType.LONG)
     except ArithmeticError as error:
         raise UnfitValue(
             detail=f"{to_text(left)} {operator} {to_text(right)} cannot be computed: {type(error).__name__}"
         ) from None
 
 
-def _apply_to_int32(operator: str, left: int, right: int) -> Any:
-    result = _apply_to_integers(operator, left, right)
-    if not isinstance(result, int):
+def _fit_integer(result: int | float, *, is_long: bool) -> Any:
+    """Give the result of two integers a type that holds it. Java would wrap around, and so store a wrong number."""
+    if isinstance(result, float) or (not is_long and -(1 << 31) <= result < 1 << 31):
         return result
-    wrapped = _wrap_overflow(result, 32)
-    # OrientDB detects only these two overflows, and then returns a LONG.
-    if operator == "+" and wrapped < 0 < min(left, right):
-        return Long(result)
-    if operator == "-" and wrapped > 0 > left and right > 0:
-        return Long(result)
-    return wrapped
+    if not -(1 << 63) <= result < 1 << 63:
+        raise UnfitValue(detail=f"the result {result} is too large for a LONG. Convert an operand with .asDecimal()")
+    return Long(result)
 
 
 def _apply_to_integers(operator: str, left: int, right: int) -> int | float:
@@ -162,11 +156,6 @@ def _apply_to_integers(operator: str, left: int, right: int) -> int | float:
             if operator == "%":
                 return remainder
             return float(left) / float(right) if remainder else left // right
-
-
-def _wrap_overflow(value: int, bits: int) -> int:
-    half = 1 << bits - 1
-    return (value + half) % (half << 1) - half
 
 
 def _apply_to_floats(operator: str, left: float, right: float) -> float:

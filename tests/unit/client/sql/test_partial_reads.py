@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from quiesce.errors import QuiesceError
+from quiesce.errors import QuiesceError, UnfitValue
 from quiesce.records import RID, Float, LinkBag, LinkList, LinkSet, Long, RawRecord, RecordKind, Short
 from quiesce.records.encoding import encode_document
 from quiesce.sql.expressions.conversion import is_collection, list_items
@@ -171,9 +171,13 @@ def test_fast_sum_equals_the_operator() -> None:
     numbers = [*integers, *map(Long, integers), Short(3), Float(0.1), 0.1, 1e308]
     for left in numbers:
         for right in numbers:
-            total = add_numbers(left, right)
-            expected = apply_arithmetic("+", left, right)
-            assert (type(total), total) == (type(expected), expected)
+            try:
+                expected = apply_arithmetic("+", left, right)
+            except UnfitValue:
+                pytest.raises(UnfitValue, add_numbers, left, right)
+            else:
+                total = add_numbers(left, right)
+                assert (type(total), total) == (type(expected), expected)
 
 
 def create_star() -> SqlDatabase:

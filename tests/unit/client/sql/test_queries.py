@@ -279,12 +279,37 @@ def test_syntax_error_lists_a_misspelled_keyword_first(text: str, keyword: str) 
         parse_statement(text)
 
 
+@pytest.mark.parametrize(
+    ("expression", "expected"),
+    [
+        ("46340 * 46340", 2147395600),
+        ("50000 * 50000", Long(2_500_000_000)),
+        ("-2000000000 + -2000000000", Long(-4_000_000_000)),
+        ("2000000000 - -2000000000", Long(4_000_000_000)),
+        ("(-2147483647 - 1) / -1", Long(1 << 31)),
+        ("2L * 3", Long(6)),
+        ("(4000000000).asDecimal() * 4000000000", Decimal(16 * 10**18)),
+    ],
+)
+def test_integers_never_wrap_around(expression: str, expected: object) -> None:
+    [row] = create_people().run(f"select {expression} as n")
+    assert (row["n"], type(row["n"])) == (expected, type(expected))
+
+
+@pytest.mark.parametrize(
+    "expression", ["4000000000 * 4000000000", "9223372036854775807 + 1", "sum(9223372036854775807)"]
+)
+def test_result_beyond_a_long_is_refused(expression: str) -> None:
+    with pytest.raises(UnfitValue, match=r"too large for a LONG.*asDecimal"):
+        create_people().run(f"select {expression} from Person")
+
+
 def test_types_of_results() -> None:
     people = create_people()
     row = people.run(
         "select 7 / 2 as a, 8 / 2 as b, 2147483647 + 1 as c, 2147483647 * 2 as d, 1.5 + 1 as e, -7 % 3 as f"
     )[0]
-    assert row == {"a": 3.5, "b": 4, "c": 2147483648, "d": -2, "e": 2.5, "f": -1}
+    assert row == {"a": 3.5, "b": 4, "c": 2147483648, "d": 4294967294, "e": 2.5, "f": -1}
     assert (type(row["c"]), type(row["e"])) == (Long, Float)
     people.run("insert into Person set name = 'Pi', exact = 1")
     people.run("create property Person.exact decimal")
