@@ -37,7 +37,7 @@ PARALLEL_REQUESTS = 16
 class _Directory:
     """Implements the `BucketStore` methods that an export needs, for a local directory.
 
-    Unlike in a repository, file permissions follow the umask.
+    A new directory is open only to its owner. The files follow the umask, so a directory can be prepared for sharing.
     """
 
     def __init__(self, root: Path) -> None:
@@ -57,6 +57,7 @@ class _Directory:
 
     def replace(self, name: str, data: bytes) -> None:
         path = self._root / name
+        make_directories(self._root, 0o700)
         make_directories(path.parent)
         if name == MANIFEST:
             write_user_file(path, data, replace=True)

@@ -12,10 +12,11 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import stat
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from copy import copy
 from dataclasses import KW_ONLY, dataclass
 from datetime import tzinfo
@@ -145,6 +146,14 @@ class Output:
         if self.structured:
             json_form = _convert_to_json(result) | extra | self._target
         self.print_item("result", json_form, text)
+
+    def protect_results(self) -> None:
+        """Call this before printing a secret. If results are redirected to a file, only its owner can then read it."""
+        # The stream may have no descriptor, and the file may belong to another user, or be on FAT.
+        with suppress(OSError):
+            descriptor = self._out.fileno()
+            if stat.S_ISREG(os.fstat(descriptor).st_mode):
+                os.fchmod(descriptor, 0o600)
 
     def print_item(self, kind: str, json_form: Mapping[str, Any], text: str) -> None:
         """Print one item of a multi-part result: `text` in text mode, or else `json_form` with `kind` as its type."""

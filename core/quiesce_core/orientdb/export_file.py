@@ -114,7 +114,7 @@ class ExportStream:
 
 
 class ExportFile(ExportStream):
-    """Writes to `<path>.tmp`, and renames the file when it is complete and durable.
+    """Writes to `<path>.tmp`, and renames the file when it is complete and durable. Only its owner can read it.
 
     Raises FileExists if the file exists and `overwrite` is not set, and FileUnusable if the file cannot be written.
     """
@@ -135,7 +135,7 @@ class ExportFile(ExportStream):
             buffer_bytes: the size of the write buffer.
             overwrite: replace an existing file.
         """
-        self._output = OutputFile(path, overwrite=overwrite, buffer_bytes=buffer_bytes)
+        self._output = OutputFile(path, overwrite=overwrite, buffer_bytes=buffer_bytes, secret=True)
         super().__init__(self._output.file, path, level=level)
 
     def restart(self) -> bool:

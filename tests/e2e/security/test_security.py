@@ -12,6 +12,7 @@ from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
 from dev.harness.cli import quiesce
 from dev.harness.cluster import Cluster
+from dev.harness.daemon import Daemon
 from dev.harness.protocol import list_methods
 from dev.harness.waiting import until
 from quiesce import Client, create
@@ -72,6 +73,16 @@ def test_reflection_lists_only_the_services_for_users(cluster: Cluster, nobody: 
         listed = {service.name for service in response.list_services_response.service}
         standard = {"grpc.health.v1.Health", "grpc.reflection.v1alpha.ServerReflection"}
         assert listed == standard | {f"quiesce.v1.{name}" for name in expected}
+
+
+def test_file_with_a_new_token_is_private(cluster: Cluster, nobody: str, tmp_path: Path) -> None:
+    file = tmp_path / "token"
+    file.touch()
+    file.chmod(0o644)
+    command = Daemon(["users", "tokens", "create", "nobody", "--cluster", cluster.addresses], file)
+    command.start()
+    assert command.wait(60) == 0, file.read_text()
+    assert file.stat().st_mode & 0o777 == 0o600
 
 
 @pytest.mark.promise("P14", fault="calls with a revoked token")

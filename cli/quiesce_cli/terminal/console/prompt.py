@@ -145,6 +145,16 @@ def get_history_path() -> Path:
     return Path(state) / "quiesce" / "console_history"
 
 
+# OrientDB's users type a name and a password after the address.
+_WITH_CREDENTIALS = re.compile(r"\b(CONNECT|(CREATE|DROP)\s+DATABASE)\s+[^\s;]+\s+[^\s;]", re.IGNORECASE)
+
+
+class _HistoryWithoutPasswords(FileHistory):
+    def store_string(self, string: str) -> None:
+        if not _WITH_CREDENTIALS.search(string):
+            super().store_string(string)
+
+
 def open_history() -> History:
     """Return the history of earlier sessions. If the file cannot be written, the history covers only this session."""
     path = get_history_path()
@@ -154,7 +164,7 @@ def open_history() -> History:
         path.touch(mode=0o600)
     except OSError:
         return InMemoryHistory()
-    return FileHistory(str(path))
+    return _HistoryWithoutPasswords(str(path))
 
 
 def is_input_complete(text: str) -> bool:

@@ -163,3 +163,11 @@ def test_paused_export_adds_nothing_to_its_successor_in_a_bucket(bucket_server: 
     check_two_exports(bucket, lambda: {info.name for info in BucketStore(bucket).list_objects("")})
     with pytest.raises(FileUnusable, match="missing"):
         ExportDestination(bucket._replace(name="missing"), overwrite=False)
+
+
+def test_new_directory_is_private_and_a_prepared_one_keeps_its_mode(tmp_path: Path) -> None:
+    (tmp_path / "shared").mkdir()
+    (tmp_path / "shared").chmod(0o755)
+    for name, mode in (("new", 0o700), ("shared", 0o755)):
+        build_database("new", "A").export(tmp_path / name)
+        assert (tmp_path / name).stat().st_mode & 0o777 == mode

@@ -221,6 +221,11 @@ def test_a_file_that_appears_meanwhile_is_not_overwritten(tmp_path: Path) -> Non
     assert [(one.name, one.read_text()) for one in tmp_path.iterdir()] == [("x", "mine")]
 
 
+def test_only_the_owner_can_read_an_export(tmp_path: Path) -> None:
+    ExportFile(tmp_path / "x").publish()
+    assert (tmp_path / "x").stat().st_mode & 0o777 == 0o600
+
+
 def test_devices_are_rejected_for_export_and_import(tmp_path: Path) -> None:
     fifo = tmp_path / "fifo"
     os.mkfifo(fifo)

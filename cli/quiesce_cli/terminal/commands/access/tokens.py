@@ -78,9 +78,12 @@ def create_token(output: Output, name: str, description: str, ttl_ms: int, clust
 
     The token grants the rights of USER, who must already exist (see `quiesce users create`). In the application's
     environment, set QUIESCE_TOKEN to the token, and QUIESCE_CA to the path of the CA certificate.
+
+    If you redirect the output to a file, only its owner can read that file afterwards.
     """
     ttl_s = ttl_ms / 1000 if ttl_ms else None
     created = connect_cluster(cluster).users.create_token(name, description=description, ttl=ttl_s).proto
+    output.protect_results()
     output.print_result(created, created.token)
 
 

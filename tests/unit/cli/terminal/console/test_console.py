@@ -3,6 +3,7 @@
 import io
 from datetime import UTC, datetime
 from decimal import Decimal
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -34,7 +35,7 @@ from quiesce_cli.terminal.console.display import (
     row_to_json,
 )
 from quiesce_cli.terminal.console.interpreter import Interpreter
-from quiesce_cli.terminal.console.prompt import find_next_keywords, is_input_complete
+from quiesce_cli.terminal.console.prompt import find_next_keywords, is_input_complete, open_history
 from quiesce_cli.terminal.console.session import ConsoleSession
 from quiesce_cli.terminal.output import Output
 
@@ -429,3 +430,12 @@ def test_records_as_text_and_json() -> None:
     found = msgspec.json.decode(format_record_json(record))
     assert found == {"@rid": "#12:3", "@version": 4, "@class": "P", "n": 7, "l": ["#1:2"], "d": "1.0"}
     assert row_to_json(record)["fields"]["n"] == 7
+
+
+def test_history_keeps_no_password(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    kept = ["CONNECT shop", "create database shop; SELECT 1"]
+    history = open_history()
+    for line in (*kept, "connect remote:db/shop root secret", "HELP;\nDROP  DATABASE shop root secret"):
+        history.append_string(line)
+    assert list(open_history().load_history_strings()) == kept[::-1]
