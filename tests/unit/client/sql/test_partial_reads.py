@@ -174,7 +174,8 @@ def test_fast_sum_equals_the_operator() -> None:
             try:
                 expected = apply_arithmetic("+", left, right)
             except UnfitValue:
-                pytest.raises(UnfitValue, add_numbers, left, right)
+                with pytest.raises(UnfitValue):
+                    add_numbers(left, right)
             else:
                 total = add_numbers(left, right)
                 assert (type(total), total) == (type(expected), expected)
