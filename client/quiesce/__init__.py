@@ -10,59 +10,8 @@
 
 For asyncio, use `AsyncClient` and `AsyncCoordinator`, which have the same methods.
 
-An idle client can be used after a fork, but you cannot pass it to a worker process as a task argument. Keep the client
-in a global variable, or create one in each worker.
-
-If a process forks while it is using gRPC, the child cannot use gRPC, so every client call in the child immediately
-raises `UnsafeFork`. The parent is not affected. These situations in the parent lead to this error:
-
-* An unfinished scan, query, watch or transaction: Finish it first. `ProcessPoolExecutor` forks when it receives its
-  first task, so read the query results into a list before you pass them to `map`.
-* The handle of a job that you have not waited for: Wait for the job, or keep only its id.
-* A call in another thread that takes more than a second: Start the workers before the threads.
-* A connected `AsyncClient` whose event loop is running: Close the client, or fork after `asyncio.run` has returned.
-* Another library's gRPC channel or server: Create it after the fork.
-
-The simplest way to avoid `UnsafeFork` is not to fork a process that is already connected: use
-`multiprocessing.get_context("spawn")`, or run gunicorn without `--preload`.
-
-With grpcio before 1.86, such a fork can also crash the child, even if the child never uses the client. To prevent that,
-set `GRPC_ENABLE_FORK_SUPPORT=0` in the environment before the program starts. Setting it after `grpc` has been imported
-has no effect. Without the variable, the client issues a `RuntimeWarning` before such a fork. It also does so with
-versions after 1.86, which we have not tested.
-
-The client must disconnect before a fork, but cannot do so under uWSGI, which forks its workers without notifying
-Python. If your application calls Quiesce during startup, run uWSGI with `--lazy-apps`, so that the application is not
-loaded until after the fork.
-
-You can start other programs with the `subprocess` module while a client is connected. However, avoid the `preexec_fn`
-argument, because it makes the client try to disconnect first, as it does before `os.fork()`. Where possible, use the
-`start_new_session` or `process_group` argument instead.
-
-If Quiesce is the first library in a process to use gRPC, it changes two defaults of grpcio 1.86:
-
-* gRPC's own fork handlers are disabled, because they can crash a child that is forked while gRPC is in use. If another
-  library needs the handlers, set `GRPC_ENABLE_FORK_SUPPORT=1`.
-* gRPC's informational log messages are suppressed. To see them, set `GRPC_VERBOSITY=INFO`.
-
-You do not have to close a client. It releases its thread and connections when it is garbage collected, or after the
-last `atexit` handler has run. An `AsyncClient` disconnects when `asyncio.run` returns.
-
-If you close a client explicitly, pending and subsequent calls raise `ClientClosed`. A write that was already sent
-raises `OutcomeUnknown` instead, because the cluster may still apply it.
-
-The client raises MonkeyPatched if gevent or eventlet has patched the process. This includes gevent's
-`patch_all(thread=False)`, and Locust.
-
-The client works under freezegun and time-machine, and if `time.time` is mocked. Its timeouts follow the real clock,
-while `sysdate()` in SQL returns the faked time. With an `AsyncClient`, call `freeze_time` with `real_asyncio=True`,
-because the timers of your event loop would otherwise stop. The client raises `FrozenClock` in that case, and if
-`time.monotonic` is mocked with a constant.
-
-`asyncio.timeout` and `asyncio.run` replace a `CancelledError` with their own exception, so look for the note about an
-interrupted change in that exception's `__context__`. Python ignores a Ctrl-C that arrives during a finalizer, for
-example while a half-read query is being released. A blocking client therefore installs a `sys.unraisablehook` that
-repeats such an interrupt, also if it hit one of your own finalizers. The hook passes all other errors on.
+An idle client can be used after a fork. If a process forks during a call, scan, watch or transaction, every call in
+the child raises `UnsafeFork`.
 
 Example:
     >>> with quiesce.Client(f"quiesce://{address}") as client:

@@ -12,8 +12,8 @@ from datetime import UTC
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from quiesce.errors import ExtraMissing, QuiesceError
+from quiesce.records.dates import find_day
 from quiesce.records.schema import Schema
-from quiesce.sql.times import find_day
 from quiesce.v1.records_pb2 import ScanResponse
 from quiesce_cli.parquet.datasets import Dataset, PropertyColumn, list_omitted_classes, plan_columns, select_datasets
 from quiesce_cli.parquet.destination import ExportDestination

@@ -32,6 +32,7 @@ from quiesce.records import (
     Short,
     decode_document,
 )
+from quiesce.records.dates import LocalMidnight
 from quiesce.sql.expressions.conversion import (
     RoundedDouble,
     ValueType,
@@ -59,6 +60,7 @@ _FIELD_TYPE_CODES: dict[type, str] = {
     Float: "f",
     Decimal: "c",
     datetime: "t",
+    LocalMidnight: "t",
     Instant: "t",
     # OrientDB uses the same code for dates and datetimes.
     date: "t",

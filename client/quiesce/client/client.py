@@ -31,54 +31,8 @@ class AsyncClient:
     A write is applied exactly once, even if the client has to send it several times. If the client cannot determine
     whether a write was applied, it raises OutcomeUnknown. A NotApplied error guarantees that nothing was changed.
 
-    The client does not restart a request because it is slow. If a response is a second late, the client sends a health
-    check to that server, and moves the request to another server only if the check fails. A frozen server therefore
-    costs about two seconds, or up to seven while large requests are on their way to it. Behind an HTTP/2 proxy without
-    health checks, this cost can recur every 15 seconds. A request that is not safe to repeat, such as dropping a
-    database, is never moved. It fails with `OutcomeUnknown`.
-
-    If a node has been out of contact with a quorum for ten seconds, it rejects all reads, even with `stale=True`. This
-    is because an isolated node cannot check whether your token has been revoked.
-
-    If a node lags or is cut off from the others, a read that reaches it is delayed by about a second, and then retried
-    on another node. The client avoids that node until it is less than half a second behind. If no node is ready, the
-    client tries them all.
-
-    To detect that a standby has been promoted, the client polls all addresses every five seconds. It also polls them
-    whenever a failed call suggests that the primary is down or has been replaced.
-
-    The client switches to another cluster only if that cluster is a standby that has been promoted to primary. This can
-    happen several times during the life of a client. The client never switches to a restored cluster, a staging cluster
-    or a former primary.
-
-    This happens to operations that are in progress when the client switches:
-
-    * A write that the old primary rejected or never received: The write is sent to the new primary. If no standby is
-      promoted within 80% of `timeout`, it fails with `ReadOnlyCluster` or `NoAnswer`.
-    * A write that got no response: The write raises `OutcomeUnknown`, because the new primary could not recognize a
-      retry as a duplicate. Check the result as usual.
-    * A read: The read is retried on the new primary. A scan or query that has already returned rows either finishes on
-      the old primary or fails.
-    * A statement: The statement is rerun on the new primary, or fails with `PartlyApplied` if it has already written
-      some batches. A script fails if an earlier statement in it has written data.
-    * An open transaction: The commit fails with `TransactionAborted`. Run the transaction again.
-    * A watch: The watch raises `ClusterReplaced`. Start over with a new scan.
-    * A change through `client.admin` or `client.users`: The change is never retried on the other cluster. Later calls
-      go to the new primary, unless you set `follow_primary=False`.
-
-    To read from the standby, create a separate client with only the standby's addresses. If you list both sites, the
-    client uses the standby only if the primary is unreachable at startup, and switches to the primary as soon as both
-    sites respond.
-
-    When you give a client the addresses of both sites, be aware of these limitations:
-
-    * The client cannot detect a promotion while the standby is unreachable.
-    * After a switch, reads with `min_index` are linearizable even if you pass `stale=True`, because log indexes cannot
-      be compared between clusters.
-    * If one site hangs, a new client's first call is delayed by up to a second.
-    * Never include the addresses of a test cluster that you restored from a backup. If the primary is down, a new
-      client could mistake the test cluster for the primary's replacement.
-    * If two standbys were both promoted, the order of the addresses determines which one the client uses.
+    A request moves to another node if its node fails a health check. Given the addresses of both sites, the client
+    follows a promoted standby, but never switches to a restored cluster, a staging cluster or a former primary.
 
     Attributes:
         admin: manages the nodes of the cluster.

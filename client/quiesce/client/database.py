@@ -13,7 +13,6 @@ from quiesce.client.results import AsyncScan, GetResult, LookupResult, WriteResu
 from quiesce.client.sql.options import StatementOptions
 from quiesce.client.value_rules import ValueRules
 from quiesce.client.watch import WatchEvent, build_watch_request, stream_events
-from quiesce.errors import UNCERTAIN_WRITE, note_interrupt
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import RID, CommandResult, Record, Row, arguments, encode_key
 from quiesce.records.arguments import Duration, SqlParameters
@@ -51,8 +50,8 @@ class AsyncDatabase:
 
     def __init__(self, raw: AsyncRawClient, name: str) -> None:
         self._raw = raw
-        self._value_rules = ValueRules(raw)
         self.name = arguments.check_database_name(name)
+        self._value_rules = ValueRules(raw, self.name)
 
     def __repr__(self) -> str:
         return f"AsyncDatabase({self.name!r})"
@@ -86,14 +85,7 @@ class AsyncDatabase:
             >>> [person["name"] for person in shop.get([ada.rid, grace.rid]).values()]
             ['Ada', 'Grace']
         """
-        timeout_s = self._raw.resolve_timeout(timeout)
-        response = await self._raw.get(self.name, ids, stale=stale, min_index=min_index, timeout_s=timeout_s)
-        result = GetResult.from_records(response.index, map(Record.from_proto, response.records))
-        if digest := response.value_rules_digest:
-            await self._value_rules.restore_dates(
-                self.name, digest, result.values(), timeout_s, stale=stale, min_index=min_index
-            )
-        return result
+        return await self._value_rules.get(ids, self._raw.resolve_timeout(timeout), stale=stale, min_index=min_index)
 
     async def get_one(
         self, rid: RID | str, *, stale: bool = False, min_index: int = 0, timeout: Duration | None = None
@@ -177,9 +169,7 @@ class AsyncDatabase:
         result = LookupResult.from_proto(response)
         if digest := response.value_rules_digest:
             records = (record for matches in result for record in matches)
-            await self._value_rules.restore_dates(
-                self.name, digest, records, attempts.timeout_s, stale=stale, min_index=min_index
-            )
+            await self._value_rules.restore_dates(digest, records, attempts.timeout_s, stale=stale, min_index=min_index)
         return result
 
     def scan(
@@ -246,24 +236,7 @@ class AsyncDatabase:
         Up to 1,024 writes may run at the same time; further writes wait. The cluster decides the order of concurrent
         writes.
 
-        The following calls keep the graph consistent, so that no edge is left attached to only one vertex:
-
-        * `create_edge`, or `create` in an edge class: Adds the edge to both vertices. The class must extend `E`, and
-          both vertices must exist. Otherwise, the call raises `InvalidEdge`, `UnknownRecord` or `UnknownVertexKey`.
-        * `update` or `change` of an edge: Keeps `out` and `in` if you omit them, and moves the edge if you change them.
-        * `delete` of an edge: Removes the edge from both vertices.
-        * `update` or `change` of a vertex: Keeps the edges. Omit the edge fields or pass them unchanged; modifying them
-          raises `EdgeFieldChanged`.
-        * `delete` of a vertex: Raises `VertexHasEdges` if edges remain. The statement `DELETE VERTEX` deletes the edges
-          too.
-        * `drop_class`: Is refused if the class contains vertices or edges, even if another client creates the first one
-          at the same moment.
-
-        Two concurrent transactions can each find that an edge is missing, and create it. To prevent duplicates, declare
-        `out` and `in` as LINK properties of the edge class, and create one unique index on both.
-
-        To repair a damaged graph, pass `unsafe=True` to `create`, `update`, `delete` or `drop_class`. The call then
-        skips the graph checks, and does not update related records. Afterwards, run `CHECK DATABASE` in the console.
+        Operations on vertices and edges keep the graph consistent, so that no edge is left with only one vertex.
 
         Args:
             operations: at most 10,000 operations, for example `[create({"name": "Ada"}, class_name="Person")]`.
@@ -281,8 +254,7 @@ class AsyncDatabase:
             >>> alan.version
             1
         """
-        with note_interrupt(UNCERTAIN_WRITE):
-            return await self._value_rules.write(self.name, operations, self._raw.resolve_timeout(timeout))
+        return await self._value_rules.write(operations, self._raw.resolve_timeout(timeout))
 
     async def change(self, rid: RID | str, function: ChangeFunction, *, timeout: Duration | None = None) -> Record:
         """Update a record by applying a function to it, without overwriting concurrent changes.
@@ -311,7 +283,7 @@ class AsyncDatabase:
             >>> shop.change(ada.rid, lambda person: {**person, "born": 1816})["born"]
             1816
         """
-        change = RecordChange(self, rid, function, self._raw.resolve_timeout(timeout))
+        change = RecordChange(self._value_rules, rid, function, self._raw.resolve_timeout(timeout))
         while change.record is None:
             document = await change.read_document()
             await change.write_if_unchanged(change.function(document))
@@ -347,7 +319,7 @@ class AsyncDatabase:
         """
         request = build_watch_request(self.name, after)
         events = stream_events(self._raw.calls, request, progress=progress)
-        return self._value_rules.restore_watched_dates(self.name, events)
+        return self._value_rules.restore_watched_dates(events)
 
     # --- SQL and transactions
 
@@ -365,13 +337,7 @@ class AsyncDatabase:
         All rows come from one consistent state. The query runs in this process while you iterate, so most errors are
         raised during iteration. With AsyncDatabase, use `async for`, without `await`.
 
-        With AsyncDatabase, a statement runs in a worker thread unless it is a short lookup. Lookups are much faster,
-        and concurrent lookups share calls to the cluster. A query is a lookup if both of these apply:
-
-        * It reads records by id, or gives a value for every field of an index with `=` or `IN`, as in `SELECT FROM
-          Person WHERE name = ?`. The values may be parameters or literals.
-        * It only selects, sorts or aggregates fields, and compares them with constants. Other functions, arithmetic,
-          `MATCHES`, links and subqueries need a thread.
+        With AsyncDatabase, a statement runs in a worker thread, unless it only reads by id or by complete index keys.
 
         Args:
             statement: the SQL query. `SELECT FROM Person` returns whole records.

@@ -28,23 +28,19 @@ from quiesce.errors import (
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import RID, RawRecord, arguments
 from quiesce.records.arguments import Duration
-from quiesce.records.schema import Schema
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.method import Idempotency
+from quiesce.sql.known_definitions import KnownDefinitions
 from quiesce.v1 import databases_pb2, records_pb2
 from quiesce.v1.changes_pb2 import StatementPeriod
 from quiesce.v1.databases_pb2 import SchemaChange
 from quiesce.v1.records_pb2 import Operation, ScanIndexResponse
 
 if TYPE_CHECKING:
-    from quiesce.client.sql.single_reads import KnownDefinition
     from quiesce.client.sql.views import NodeView
 
 
 _OPERATIONS_HINT = "operations, such as [create(...)]"
-
-# The maximum number of database definitions that a client caches.
-_MAX_CACHED_DEFINITIONS = 8
 
 
 class AsyncRawClient:
@@ -56,10 +52,7 @@ class AsyncRawClient:
     def __init__(self, calls: CallDispatcher, writes: SessionWriter) -> None:
         self.calls = calls
         self.writes = writes
-        # Cached definitions by database name, oldest first. `sql.single_reads` plans queries with them.
-        self.definitions: dict[str, KnownDefinition] = {}
-        # The schemas of the databases that have defaults or DATEs, by name and oldest first. See `value_rules`.
-        self.rule_schemas: dict[str, Schema] = {}
+        self.definitions = KnownDefinitions()
 
     def resolve_timeout(self, timeout: Duration | None) -> float:
         """Convert a `timeout` argument to seconds. None means the client's default timeout."""
@@ -140,7 +133,7 @@ class AsyncRawClient:
             undoes_period: replaces `undoes` if there are more than 10,000 statements.
             statement_continues: whether more writes of this statement follow. If a failover loses them, it reports the
                 statement as incomplete.
-            value_rules_digest: fail with InvalidRequest unless the schema has this digest (default: no check).
+            value_rules_digest: fail with ValueRulesChanged unless the schema has this digest (default: no check).
             timeout_s: the time limit for the whole call (default: the client's timeout).
         """
         operations = arguments.check_list("operations", operations, _OPERATIONS_HINT)
@@ -347,11 +340,9 @@ class AsyncRawClient:
     async def open_view(self, database: str, options: StatementOptions) -> NodeView:
         """Open a view, which holds a consistent state of a database on one node for all reads of a statement.
 
-        Also cache the database definition (its schema), so that later simple queries can run without a view. They
-        send the definition's digest for the node to detect schema changes, so nothing is cached without a digest.
+        Also cache the database definition (its schema), so that later simple queries can run without a view.
         """
         # Deferred, because the SQL engine is slow to import.
-        from quiesce.client.sql.single_reads import KnownDefinition
         from quiesce.client.sql.views import NodeView
 
         request = arguments.build_message(
@@ -363,15 +354,7 @@ class AsyncRawClient:
         )
         attempts = await self._settle_writes_before_query(options)
         view = await NodeView.open(self.calls, request, attempts, options)
-
-        # Remove and reinsert the entry, so that the cache evicts the database that was opened least recently.
-        cached = self.definitions.pop(database, None)
-        if digest := view.definition_digest:
-            if cached is None or cached.digest != digest:
-                cached = KnownDefinition.from_view(view.database, digest)
-            self.definitions[database] = cached
-        if len(self.definitions) > _MAX_CACHED_DEFINITIONS:
-            del self.definitions[next(iter(self.definitions))]
+        self.definitions.add(database, view.database, view.definition_digest)
         return view
 
     async def read_without_view(self, select_method: Any, request: Any, options: StatementOptions) -> Any:

@@ -4,12 +4,12 @@ The record is read, passed to the application's function, and written back only 
 conflict, the cycle is repeated. The function's change is never applied twice, even if a response is lost.
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Protocol
 
 from quiesce import clocks
-from quiesce.client.results import GetResult, WriteResult
+from quiesce.client.results import GetResult
 from quiesce.errors import (
     InvalidRequest,
     NotApplied,
@@ -33,15 +33,15 @@ _LAST_WRITE_FRACTION = 0.25
 
 
 class RecordAccess(Protocol):
-    """The part of AsyncDatabase that a change uses."""
+    """The part of ValueRules that a change uses."""
 
     name: str
 
-    async def get(self, ids: Iterable[RID], *, timeout: float | None = None) -> GetResult:
+    async def get(self, ids: Iterable[RID], timeout_s: float) -> GetResult:
         """Read records."""
 
-    async def write(self, operations: Sequence[Operation], *, timeout: float | None = None) -> WriteResult:
-        """Apply operations as one transaction."""
+    async def update(self, operation: Operation, timeout_s: float) -> Record:
+        """Apply an update, and return the new record."""
 
 
 class RecordChange:
@@ -85,7 +85,7 @@ class RecordChange:
         timeout_s = self._check_remaining_s()
         try:
             # `get` first waits until any unanswered write has either been applied or can no longer be applied.
-            record = (await self._database.get([self._rid], timeout=timeout_s)).get(self._rid)
+            record = (await self._database.get([self._rid], timeout_s)).get(self._rid)
         except QuiesceError:
             if unknown_outcome is not None:
                 # The read's own error would hide the fact that the previous write may have been applied.
@@ -147,7 +147,7 @@ class RecordChange:
         self._check_time_after_conflict()
         operation = update(self._rid, body, expected_version=self._base_record.version)
         try:
-            [written] = await self._database.write([operation], timeout=self._check_remaining_s())
+            self.record = await self._database.update(operation, self._check_remaining_s())
         except StaleVersion as error:
             self._conflict = error
             self._conflict_count += 1
@@ -157,7 +157,6 @@ class RecordChange:
             self._unknown_outcome = error
             return
 
-        self.record = Record.from_body(self._rid, written.version, self._base_record.kind, body)
         # The node preserves the graph fields (`out`, `in`, `out_*` and `in_*`) of vertices and edges, even if the
         # function omitted them. Add them back, so that the result matches the stored record.
         omitted_graph_fields = {
@@ -172,7 +171,7 @@ class RecordChange:
 
     async def _add_kept_fields(self, written: Record, omitted_fields: Mapping[str, Any]) -> Record:
         """Read the record back, and return the written version including the graph fields that the node preserved."""
-        records = await self._database.get([self._rid], timeout=self._check_remaining_s())
+        records = await self._database.get([self._rid], self._check_remaining_s())
         current = records.get(self._rid, written)
         if current.version == written.version:
             return current

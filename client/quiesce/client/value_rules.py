@@ -1,4 +1,4 @@
-"""Applies a database's *value rules* to record operations and their results: its defaults, and its DATE properties.
+"""Applies a database's *value rules* to record operations and their results: its property types, defaults and zone.
 
 Reading the schema for each call would double its cost. The client therefore assumes that a database has no such rules,
 or still has the ones that it saw last. It fetches the schema only if a node's digest of the rules differs.
@@ -6,24 +6,31 @@ or still has the ones that it saw last. It fetches the schema only if a node's d
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from quiesce import clocks
-from quiesce.client.results import WriteResult
-from quiesce.client.writes import check_batch
+from quiesce.caching import load_in_task
+from quiesce.client.results import GetResult, WriteResult
+from quiesce.client.writes import check_operations
 from quiesce.errors import (
+    UNCERTAIN_WRITE,
     DatabaseImporting,
     InvalidRequest,
     ReadTooLarge,
     StatementNotSupported,
     UnfitValue,
     UnknownDatabase,
+    ValueRulesChanged,
+    note_interrupt,
 )
-from quiesce.records import RID, RawRecord, Record, arguments
+from quiesce.records import RID, RawRecord, Record, RecordKind, arguments
 from quiesce.records.record import restore_dates
 from quiesce.records.schema import Schema
+from quiesce.rpc.method import Idempotency
+from quiesce.sql.known_definitions import KnownDefinition
 from quiesce.sql.times import contains_time
 from quiesce.v1.databases_pb2 import Database
 from quiesce.v1.records_pb2 import Operation
@@ -32,88 +39,109 @@ if TYPE_CHECKING:
     from quiesce.client.raw import AsyncRawClient
     from quiesce.client.watch import WatchEvent
 
-_SCHEMA_WITHOUT_RULES = Schema(Database())
-_MAX_CACHED_SCHEMAS = 64
+_WITHOUT_RULES = KnownDefinition(Database())
 # The least time that is left for a request after an earlier one of the same call. It then fails with its own timeout.
 _MIN_TIMEOUT_S = 0.001
+# Nodes of 0.7.0 refuse the digest as an unknown field. Only this text tells that error from other invalid requests.
+_REFUSAL_OF_0_7_0 = "the client is newer than this node"
 
 
 class ValueRules:
-    """The calls that depend on the value rules."""
+    """The calls on one database that depend on its value rules. `AsyncDatabase` describes their arguments."""
 
-    def __init__(self, raw: AsyncRawClient) -> None:
+    def __init__(self, raw: AsyncRawClient, database: str) -> None:
         self._raw = raw
-        # All handles of a client share these. Only the parts that `Schema.value_rules_digest` covers may be used.
-        self._schemas = raw.rule_schemas
+        self.name = database
 
-    async def write(self, database: str, operations: Sequence[Operation], timeout_s: float) -> WriteResult:
+    async def get(
+        self, ids: Iterable[RID | str], timeout_s: float, *, stale: bool = False, min_index: int = 0
+    ) -> GetResult:
+        """Read records by id."""
+        response = await self._raw.get(self.name, ids, stale=stale, min_index=min_index, timeout_s=timeout_s)
+        result = GetResult.from_records(response.index, map(Record.from_proto, response.records))
+        if digest := response.value_rules_digest:
+            await self.restore_dates(digest, result.values(), timeout_s, stale=stale, min_index=min_index)
+        return result
+
+    async def write(self, operations: Sequence[Operation], timeout_s: float) -> WriteResult:
         """Complete the operations with the database's current rules, and apply them."""
-        deadline_s = clocks.monotonic() + timeout_s
         operations = arguments.check_list("operations", operations, "operations, such as [create(...)]")
-        schema = self.get_last_schema(database)
-        try:
-            completed = await self._complete(database, operations, schema, deadline_s)
-        except UnfitValue, StatementNotSupported:
-            # The rule that refuses the operations may no longer exist.
-            pass
-        else:
-            try:
-                digest = schema.value_rules_digest
-                remaining_s = _compute_remaining_s(deadline_s) if schema.completed_classes else timeout_s
-                return await self._raw.write(database, completed, value_rules_digest=digest, timeout_s=remaining_s)
-            except InvalidRequest:
-                # The node has other rules, or is too old to compare them. Any other invalid request fails again below.
-                check_batch(operations)
+        result, _ = await self._complete_and_write(operations, timeout_s)
+        return result
 
-        # This schema is read during the call, so the write needs no digest, and frequent changes cannot starve it.
-        schema = await self._fetch_schema(database, _compute_remaining_s(deadline_s))
-        completed = await self._complete(database, operations, schema, deadline_s)
-        return await self._raw.write(database, completed, timeout_s=_compute_remaining_s(deadline_s))
+    async def update(self, operation: Operation, timeout_s: float) -> Record:
+        """Apply the update of a document, and return the record as it was stored."""
+        [written], [completed] = await self._complete_and_write([operation], timeout_s)
+        record = Record.from_body(written.rid, written.version, RecordKind.DOCUMENT, completed.update.body)
+        return restore_dates(record, self._get_known().schema) if contains_time(record) else record
+
+    async def _complete_and_write(
+        self, operations: Sequence[Operation], timeout_s: float
+    ) -> tuple[WriteResult, Sequence[Operation]]:
+        deadline_s = clocks.monotonic() + timeout_s
+        known = self._get_known()
+        current_digest = None
+        with note_interrupt(UNCERTAIN_WRITE):
+            try:
+                completed = await self._complete(operations, known, deadline_s)
+                remaining_s = timeout_s if completed is operations else _compute_remaining_s(deadline_s)
+                digest = known.schema.value_rules_digest
+                result = await self._raw.write(self.name, completed, value_rules_digest=digest, timeout_s=remaining_s)
+            except ValueRulesChanged as error:
+                current_digest = bytes.fromhex(error.fields["digest"])
+            except UnfitValue, StatementNotSupported:
+                # The rule that refuses the operations may no longer exist.
+                pass
+            except InvalidRequest as error:
+                if _REFUSAL_OF_0_7_0 not in error.message():
+                    raise
+            else:
+                return result, completed
+
+            # These rules were current during the call, so the write needs no digest, and changes cannot starve it.
+            known = await self._load(current_digest, _compute_remaining_s(deadline_s))
+            completed = await self._complete(operations, known, deadline_s)
+            return await self._raw.write(self.name, completed, timeout_s=_compute_remaining_s(deadline_s)), completed
 
     async def _complete(
-        self, database: str, operations: Sequence[Operation], schema: Schema, deadline_s: float
+        self, operations: Sequence[Operation], known: KnownDefinition, deadline_s: float
     ) -> Sequence[Operation]:
-        if not schema.completed_classes:
+        if not known.schema.has_value_rules:
+            return operations
+        check_operations(operations)
+        if not (incomplete := known.screen.find_incomplete(operations)):
             return operations
         # Deferred, because the SQL engine is slow to import.
-        from quiesce.sql.writes.completion import OperationCompleter
+        from quiesce.sql.writes.completion import WriteCompletion
 
-        check_batch(operations)
-        completer = OperationCompleter(schema)
-        completed = completer.complete(operations)
-        if not completer.needed_rids:
-            return completed
-        completer.add_stored_records(await self._read_records(database, list(completer.needed_rids), deadline_s))
-        return completer.complete(operations)
+        completion = WriteCompletion(known.schema, operations, incomplete)
+        return completion.finish(await self._read_records(completion.needed_rids, deadline_s))
 
-    async def _read_records(self, database: str, rids: Sequence[RID], deadline_s: float) -> list[RawRecord]:
+    async def _read_records(self, rids: Sequence[RID], deadline_s: float) -> list[RawRecord]:
+        if not rids:
+            return []
         try:
-            response = await self._raw.get(database, rids, timeout_s=_compute_remaining_s(deadline_s))
+            response = await self._raw.get(self.name, rids, timeout_s=_compute_remaining_s(deadline_s))
         except ReadTooLarge:
             if len(rids) == 1:
                 raise
             halves = (rids[: len(rids) // 2], rids[len(rids) // 2 :])
-            return [record for half in halves for record in await self._read_records(database, half, deadline_s)]
+            return [record for half in halves for record in await self._read_records(half, deadline_s)]
         return list(map(RawRecord.from_proto, response.records))
 
     async def restore_dates(
-        self, database: str, digest: bytes, records: Iterable[Record], timeout_s: float, *, stale: bool, min_index: int
+        self, digest: bytes, records: Iterable[Record], timeout_s: float, *, stale: bool, min_index: int
     ) -> None:
         """Turn the local midnights of records into dates. The other arguments are from the read that returned them."""
-        schema = self.get_last_schema(database)
-        if schema.value_rules_digest != digest:
+        known = self._get_known()
+        if known.schema.value_rules_digest != digest:
             records = list(filter(contains_time, records))
-            if records and stale:
-                definition = await self._raw.get_stale_definition(database, min_index=min_index, timeout_s=timeout_s)
-                schema = self._cache_schema(database, definition)
-            elif records:
-                schema = await self._fetch_schema(database, timeout_s)
+            if records:
+                known = await self._load(digest, timeout_s, stale=stale, min_index=min_index)
         for record in records:
-            restore_dates(record, schema)
+            restore_dates(record, known.schema)
 
-    async def restore_watched_dates(
-        self, database: str, events: AsyncGenerator[WatchEvent]
-    ) -> AsyncGenerator[WatchEvent]:
+    async def restore_watched_dates(self, events: AsyncGenerator[WatchEvent]) -> AsyncGenerator[WatchEvent]:
         """Yield the events of a watch, with the local midnights of their records as dates."""
         schema: Schema | None = None
         async with contextlib.aclosing(events):
@@ -122,32 +150,46 @@ class ValueRules:
                     schema = None
                 for changed in event.records:
                     if changed.record is not None and contains_time(changed.record):
-                        schema = schema or await self._fetch_watched_schema(database)
+                        schema = schema or await self._fetch_watched_schema()
                         restore_dates(changed.record, schema)
                 yield event
 
-    def get_last_schema(self, database: str) -> Schema:
-        """Return the schema that was last fetched, or one without rules."""
-        return self._schemas.get(database, _SCHEMA_WITHOUT_RULES)
-
-    async def _fetch_watched_schema(self, database: str) -> Schema:
+    async def _fetch_watched_schema(self) -> Schema:
         try:
-            return await self._fetch_schema(database, None)
+            return (await self._load(None, self._raw.calls.timeout_s)).schema
         except UnknownDatabase, DatabaseImporting:
             # A watch still delivers the remaining changes of a dropped database.
-            return self.get_last_schema(database)
+            return self._get_known().schema
 
-    async def _fetch_schema(self, database: str, timeout_s: float | None) -> Schema:
-        return self._cache_schema(database, await self._raw.get_definition(database, timeout_s=timeout_s))
+    def _get_known(self) -> KnownDefinition:
+        return self._raw.definitions.get(self.name) or _WITHOUT_RULES
 
-    def _cache_schema(self, database: str, definition: Database) -> Schema:
-        schema = Schema(definition)
-        self._schemas.pop(database, None)
-        if schema.value_rules_digest != _SCHEMA_WITHOUT_RULES.value_rules_digest:
-            self._schemas[database] = schema
-        if len(self._schemas) > _MAX_CACHED_SCHEMAS:
-            del self._schemas[next(iter(self._schemas))]
-        return schema
+    async def _load(
+        self, digest: bytes | None, timeout_s: float, *, stale: bool = False, min_index: int = 0
+    ) -> KnownDefinition:
+        """Fetch the definition. Calls for which a node has reported the same `digest` share one request."""
+        raw = self._raw
+
+        async def fetch(limit_s: float) -> KnownDefinition:
+            if stale:
+                database = await raw.get_stale_definition(self.name, min_index=min_index, timeout_s=limit_s)
+            else:
+                database = await raw.get_definition(self.name, timeout_s=limit_s)
+            return raw.definitions.add(self.name, database)
+
+        async def get_or_fetch() -> KnownDefinition:
+            known = self._get_known()
+            # The other calls would inherit a timeout error, so this call's own limit is enforced below.
+            limit_s = max(timeout_s, raw.calls.timeout_s)
+            return known if known.schema.value_rules_digest == digest else await fetch(limit_s)
+
+        if digest is None:
+            return await fetch(timeout_s)
+        attempts = raw.calls.new_retry_state("reading the schema", Idempotency.READ_ONLY, timeout_s)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                return await load_in_task((raw, self.name, digest, stale), get_or_fetch)
+        raise attempts.build_timeout_error()
 
 
 def _compute_remaining_s(deadline_s: float) -> float:

@@ -38,6 +38,7 @@ from quiesce.errors import (
     QuiesceError,
     RecordTooLarge,
     SessionExpired,
+    ValueRulesChanged,
     WrongCluster,
     denies_change,
 )
@@ -236,7 +237,7 @@ class SessionWriter:
                     pending.close()
                     raise
                 call_attempts.last_error = send_attempts.last_error
-                return await self._resolve_write_outcome(pending, call_attempts)
+                return await self._resolve_write_outcome(pending, call_attempts, error)
             finally:
                 if pending.open:
                     # The call is failing with OutcomeUnknown, or was cancelled.
@@ -299,7 +300,9 @@ class SessionWriter:
             self._session = None
             self._wake_waiting_writes()
 
-    async def _resolve_write_outcome(self, pending: _PendingWrite, call_attempts: RetryState) -> WriteResponse:
+    async def _resolve_write_outcome(
+        self, pending: _PendingWrite, call_attempts: RetryState, error: QuiesceError
+    ) -> WriteResponse:
         """Use the rest of the call's timeout to settle a write, and return its response if it was applied.
 
         Raises:
@@ -310,6 +313,9 @@ class SessionWriter:
         response = await self._settle_write(pending, call_attempts.derive_with_timeout(remaining_s))
         if response.written:
             return response
+        if isinstance(refusal := error.__cause__, ValueRulesChanged):
+            # The caller can still prepare the write again.
+            raise refusal from None
         raise call_attempts.build_timeout_error()
 
     async def _settle_write(self, pending: _PendingWrite, attempts: RetryState) -> WriteResponse:
@@ -476,6 +482,16 @@ class SessionWriter:
         return None
 
 
+def check_operations(operations: Sequence[Operation]) -> None:
+    """Raise InvalidRequest if a batch contains an item that is not an operation."""
+    # Widen the type, or the type checker would consider the runtime check below redundant.
+    unchecked: Sequence[object] = operations
+    for index, operation in enumerate(unchecked):
+        if not isinstance(operation, Operation):
+            expected = "an operation returned by `create`, `update` or `delete`"
+            raise arguments.build_argument_error(f"operations[{index}]", expected, operation)
+
+
 def check_batch(operations: Sequence[Operation]) -> None:
     """Check a batch against the limits of docs/limits.md.
 
@@ -483,12 +499,7 @@ def check_batch(operations: Sequence[Operation]) -> None:
         InvalidRequest: the batch is empty, or contains an item that is not an operation.
         RecordTooLarge, BatchTooLarge: a limit is exceeded.
     """
-    # Widen the type, or the type checker would consider the runtime check below redundant.
-    unchecked: Sequence[object] = operations
-    for index, operation in enumerate(unchecked):
-        if not isinstance(operation, Operation):
-            expected = "an operation returned by `create`, `update` or `delete`"
-            raise arguments.build_argument_error(f"operations[{index}]", expected, operation)
+    check_operations(operations)
     if not operations:
         raise InvalidRequest(detail="the write has no operations")
     if (count := count_operations(operations)) > BATCH_OPERATIONS:

@@ -20,6 +20,15 @@ class DatabaseReplaced(NotApplied, status=Status.ABORTED):
     )
 
 
+class ValueRulesChanged(NotApplied, status=Status.FAILED_PRECONDITION):
+    """A write was prepared for an outdated schema. The Python client then reads the schema, and sends it again."""
+
+    template = (
+        "The schema of database `{database}` has changed: its value rules now have the digest {digest}. Read the "
+        "schema, and prepare the write again."
+    )
+
+
 class DatabaseImporting(NotApplied, status=Status.FAILED_PRECONDITION):
     template = (
         "Database `{database}` is being imported, and is not available yet. Wait for the import to finish, then try "

@@ -145,7 +145,7 @@ def check_id_list(value: Iterable[RID | str]) -> Sequence[RID | str]:
 
 def check_record_content(name: str, value: Mapping[str, Any] | bytes) -> Mapping[str, Any] | bytes:
     """Check that a record's content is either a mapping of fields or bytes."""
-    if not isinstance(value, bytes | Mapping):
+    if type(value) is not dict and not isinstance(value, bytes | Mapping):
         raise build_argument_error(name, 'a dict of the record\'s fields, such as {"name": "Ada"}', value)
     return value
 

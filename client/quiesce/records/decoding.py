@@ -51,6 +51,8 @@ _MAX_NUMBER_CHARACTERS = 4_000
 _MAX_EXPONENT_DIGITS = 4
 _DATETIME_TEXT = re.compile(r"(\d{4}-\d\d-\d\d) (\d\d:\d\d:\d\d)(?:[:.](\d{3}))?")
 RESERVED_KEYS = frozenset({"@type", "@version", "@fieldTypes", "@rid"})
+# A longer `@fieldTypes` lists the items of one particular collection, so it is not worth caching.
+MAX_FIELD_TYPES_BYTES = 2_000
 _LINK_TEXT = re.compile(rb'"#([0-9]+):([0-9]+)"')
 _LINK_ARRAY_TEXT = re.compile(rb'\[(?:"#[0-9]{1,10}+:[0-9]{1,19}+"[, ]*+)*+\]')
 

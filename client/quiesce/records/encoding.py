@@ -4,6 +4,7 @@ Types that JSON cannot express are listed in the body's `@fieldTypes` string. de
 """
 
 import base64
+import functools
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import UTC, date, datetime, timedelta
@@ -13,6 +14,7 @@ from typing import Any
 import msgspec
 
 from quiesce.errors import InvalidDocument
+from quiesce.records.dates import LocalMidnight
 from quiesce.records.normalization import NAIVE_TIME_REMEDY, normalize_value
 from quiesce.records.shapes import SHAPE_SEPARATOR, format_list_shape, format_map_shape
 from quiesce.records.types import (
@@ -137,6 +139,7 @@ def _encode_fields(document: Mapping[str, Any], encode_name: Callable[[str], byt
         yield b'"@fieldTypes":' + _encode_string(",".join(type_entries))
 
 
+@functools.lru_cache(maxsize=1_024, typed=True)  # noqa: TID251 - cheap
 def _encode_field_name(name: object) -> bytes:
     if not isinstance(name, str) or not name:
         raise _UnencodableValue("a field name must be a non-empty string")
@@ -183,12 +186,12 @@ def _encode_integer(value: int) -> _EncodedValue:
     if -(1 << 31) <= value < 1 << 31:
         return b"%d" % value, "", ""
     # No shape is needed, because the magnitude of the number already shows that it is a LONG.
-    return _make_integer_encoder(64)(value), "l", ""
+    return _encode_64_bits(value), "l", ""
 
 
 def _encode_long(value: int) -> _EncodedValue:
     shape = "l" if -(1 << 31) <= value < 1 << 31 else ""
-    return _make_integer_encoder(64)(value), "l", shape
+    return _encode_64_bits(value), "l", shape
 
 
 def _make_integer_encoder(bits: int) -> Callable[[int], bytes]:
@@ -204,11 +207,14 @@ def _make_integer_encoder(bits: int) -> Callable[[int], bytes]:
     return encode_bounded_integer
 
 
+_encode_64_bits = _make_integer_encoder(64)
+
+
 def _encode_double(value: float) -> _EncodedValue:
-    text = _encode_number(value, repr(float(value)))
+    if math.isfinite(value):
+        return b"%r" % float(value), "d", ""
     # NaN and infinity are written as strings, so they need a shape to be read back as numbers.
-    shape = "" if math.isfinite(value) else "d"
-    return text, "d", shape
+    return _encode_number(value, ""), "d", "d"
 
 
 def _encode_float(value: Float) -> bytes:
@@ -355,10 +361,11 @@ _ENCODERS: dict[type, Callable[[Any], _EncodedValue]] = {
     float: _encode_double,
     Float: _make_typed_encoder("f", _encode_float),
     Decimal: _make_typed_encoder("c", _encode_decimal),
-    str: _make_untyped_encoder(_encode_string),
+    str: lambda value: (_encode_string(value), "", ""),
     datetime: _make_typed_encoder("t", _encode_datetime),
+    LocalMidnight: _make_typed_encoder("t", _encode_datetime),
     date: _make_typed_encoder("a", _encode_date),
-    Instant: _make_typed_encoder("t", _make_integer_encoder(64)),
+    Instant: _make_typed_encoder("t", _encode_64_bits),
     bytes: _make_typed_encoder("b", _encode_binary),
     bytearray: _make_typed_encoder("b", _encode_binary),
     Custom: _make_typed_encoder("u", _encode_binary),

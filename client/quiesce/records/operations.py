@@ -57,9 +57,8 @@ def create(
 ) -> Operation:
     """Return an operation that creates a document.
 
-    As in SQL, an omitted property gets its default value, and a DATE property stores the start of the day in the
-    database's time zone. A document of an edge class needs the links `out` and `in`, and is added to both
-    vertices: see `create_edge`.
+    As in SQL, each value is converted to the type of its property, and an omitted property gets its default value. A
+    document of an edge class needs the links `out` and `in`, and is added to both vertices: see `create_edge`.
 
     Args:
         document: the fields, or an encoded body. An encoded body must contain `@class` if the document has a class.
@@ -226,6 +225,8 @@ def update(
     rid: RID | str, document: Mapping[str, Any] | bytes, *, expected_version: int | None = None, unsafe: bool = False
 ) -> Operation:
     """Return an operation that replaces a record's whole content.
+
+    As in SQL, each new value is converted to the type of its property.
 
     A vertex keeps its edges. You can omit its edge fields, such as `out_Knows`; if they differ from the stored ones,
     the write fails with EdgeFieldChanged. An edge keeps `out` and `in` if you omit them, and moves to another vertex

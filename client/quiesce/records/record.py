@@ -98,17 +98,7 @@ class RawRecord(_FieldCache, Mapping[str, Any]):
 class Row(dict[str, Any]):
     """A row of a query result, as a `dict` of its columns. A row that contains a whole record is a `Record`.
 
-    You can also use rows and records with other libraries:
-
-    * pandas, Polars: Call `DataFrame(shop.query("SELECT FROM Person"))`. For the result of `get`, pass
-      `list(result.values())`. Polars infers the columns from the first 100 rows, so if your records have different
-      fields, pass them as a list and set `infer_schema_length=None`.
-    * pandas, to write: Convert the DataFrame with `frame.convert_dtypes().to_dict("records")`, and call `create(row,
-      class_name="Person")` for each row.
-    * pydantic: `Person.model_validate(record)`. Declare a link as `RID`, and the record's own id as `rid: RID =
-      Field(alias="@rid")`.
-    * FastAPI: Return a record, a result, or a `list` of rows. FastAPI cannot encode binary data or NaN, so for these
-      return `Response(to_json(rows), media_type="application/json")`.
+    Rows and records also work with pandas, Polars, pydantic and FastAPI.
 
     Example:
         >>> [row] = shop.query("SELECT name, born FROM Person WHERE born < 1900")

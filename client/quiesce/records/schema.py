@@ -12,7 +12,7 @@ import msgspec
 
 from quiesce.caching import cached_attribute
 from quiesce.errors import InvalidRequest, UnknownClass, UnknownIndex, UnknownRecordCluster
-from quiesce.unicode import to_lower_case, to_upper_case
+from quiesce.unicode import to_lower_case
 from quiesce.v1.databases_pb2 import ClassDefinition, Database, IndexDefinition, PropertyDefinition, RecordCluster
 
 # The key in Database.preserved that stores the time zone name as a JSON string. The default is UTC.
@@ -93,34 +93,14 @@ class Schema:
         return frozenset(self.definition.closed_clusters)
 
     @cached_attribute
-    def completed_classes(self) -> frozenset[str]:
-        """The lower-case names of the classes that have a default or a DATE, also by inheritance or by embedding."""
-        frontier: set[str] = set()
-        embedding_classes: dict[str, list[str]] = {}
-        for name, definition in self.classes.items():
-            for declared in definition.properties:
-                if declared.HasField("default_value") or "DATE" in (
-                    to_upper_case(declared.type),
-                    to_upper_case(declared.linked_type),
-                ):
-                    frontier.add(name)
-                elif to_upper_case(declared.type).startswith("EMBEDDED"):
-                    embedding_classes.setdefault(to_lower_case(declared.linked_class), []).append(name)
-        names: set[str] = set()
-        while frontier:
-            names |= frontier
-            dependents = ((*self.subclasses.get(name, ()), *embedding_classes.get(name, ())) for name in frontier)
-            frontier = set().union(*dependents) - names
-        return frozenset(names)
-
-    def is_completed(self, class_name: str) -> bool:
-        """Return whether the client must complete the documents of a class. See `sql.writes.completion`."""
-        return to_lower_case(class_name) in self.completed_classes
+    def has_value_rules(self) -> bool:
+        """Whether the client may have to complete a record that it writes. See `sql.writes.completion`."""
+        return any(definition.properties for definition in self.definition.classes)
 
     @cached_attribute
     def value_rules_digest(self) -> bytes:
-        """A hash of all that completing a record depends on. It is the same for all schemas that complete nothing."""
-        if not self.completed_classes:
+        """A hash of all that completing a record depends on. It is the same for all schemas without properties."""
+        if not self.has_value_rules:
             return b"\0"
         classes = [
             [definition.name, list(definition.super_classes), list(definition.cluster_ids)]

@@ -7,7 +7,8 @@ import contextlib
 from collections.abc import Generator
 from typing import Any
 
-from quiesce.records import CommandResult, Document, Record, Row
+from quiesce.records import CommandResult, Document, EmbeddedSet, Record, Row
+from quiesce.records.dates import LocalMidnight
 from quiesce.records.record import restore_dates
 from quiesce.sql.execution import StatementResult
 from quiesce.sql.rows import RecordRow, SqlRow
@@ -49,6 +50,10 @@ def convert_result(result: StatementResult) -> CommandResult:
 def _convert_value(value: Any) -> Any:
     if isinstance(value, SqlRow):
         return convert_row(value)
+    if type(value) is LocalMidnight:
+        return value.date()
+    if type(value) in (set, EmbeddedSet):
+        return type(value)(map(_convert_value, value))
     if type(value) in (dict, Document):
         return type(value)(zip(value, map(_convert_value, value.values()), strict=True))
     return list(map(_convert_value, value)) if type(value) in (list, tuple) else value

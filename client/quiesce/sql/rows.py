@@ -7,6 +7,7 @@ from typing import Any
 
 from quiesce.errors import StatementTooLarge
 from quiesce.records import RID, Document, RawRecord, RecordKind
+from quiesce.records.dates import LocalMidnight, find_local_dates
 from quiesce.records.schema import Schema
 from quiesce.records.types import is_string
 from quiesce.sql.times import localize_times
@@ -103,6 +104,8 @@ class RecordRow(SqlRow):
         document = Document(value=record.body) if record.kind is RecordKind.BLOB else record.document()
         if zone is not UTC:
             document = localize_times(document, zone)
+            if schema is not None:
+                document.update(find_local_dates(document, schema, LocalMidnight.from_date))
         return cls(record.rid, record.version, document, record.kind, len(record.body), None, schema)
 
     def get(self, name: str, default: Any = None) -> Any:

@@ -24,6 +24,7 @@ from quiesce.records import RID, Document, Record
 from quiesce.records.changes import generate_statement_id
 from quiesce.records.record import restore_dates
 from quiesce.records.schema import Schema
+from quiesce.records.screening import OperationScreen
 from quiesce.records.temporary_ids import is_generated_temporary_id
 from quiesce.sql.database_access import DatabaseAccess
 from quiesce.sql.execution import (
@@ -78,7 +79,7 @@ from quiesce.sql.syntax import (
 from quiesce.sql.transactions import StagedTransaction, build_schema_statement_error
 from quiesce.sql.variables import Variable, bind_variables, find_variable_names, walk_syntax_tree
 from quiesce.sql.writes.changes import StatementProgress
-from quiesce.sql.writes.completion import OperationCompleter
+from quiesce.sql.writes.completion import WriteCompletion
 from quiesce.sql.writes.operations import OperationPlan
 from quiesce.sql.writes.upserts import KeyConflicts
 from quiesce.unicode import to_lower_case
@@ -327,12 +328,9 @@ class ScriptSession:
             staged = transaction.staged
             with staged.savepoint():
                 with staged.open_view() as view:
-                    completer = OperationCompleter(view.schema)
-                    completed = completer.complete(operations)
-                    if completer.needed_rids:
-                        completer.add_stored_records(view.get(list(completer.needed_rids)))
-                        completed = completer.complete(operations)
-                    plan = OperationPlan(view, completed)
+                    incomplete = OperationScreen(view.schema).find_incomplete(operations)
+                    completion = WriteCompletion(view.schema, operations, incomplete)
+                    plan = OperationPlan(view, completion.finish(view.get(completion.needed_rids)))
                 staged.write_records(plan.writes, statement_id=0)
                 # Resolve edge endpoints afterwards, because a key may refer to a vertex that was just created.
                 with staged.open_view() as view:

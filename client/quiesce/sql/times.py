@@ -11,7 +11,6 @@ from datetime import UTC, datetime, tzinfo
 from typing import Any
 
 from quiesce.errors import StatementNotSupported, UnfitValue
-from quiesce.records.encoding import EPOCH, MILLISECOND
 
 _PATTERN_TOKEN = re.compile(r"'((?:[^']|'')*)'|([A-Za-z])\2*|.", re.DOTALL)
 # The position of each field in an ISO 8601 timestamp such as `2020-01-02T03:04:05.678+01:00`.
@@ -42,20 +41,6 @@ _OUTPUT_FIELDS: dict[str, Callable[[datetime], str]] = {
 def attach_time_zone(wall_time: datetime, zone: tzinfo) -> datetime:
     """Interpret `wall_time` as local time in `zone`. As in Java, an ambiguous time resolves to the later instant."""
     return max((wall_time.replace(tzinfo=zone, fold=fold) for fold in (0, 1)), key=datetime.timestamp)
-
-
-def find_day(zone: tzinfo, time_ms: int) -> int | None:
-    """Return the date as days since 1970 if `time_ms` is the start of a day in `zone`, and otherwise None."""
-    try:
-        instant = EPOCH + time_ms * MILLISECOND
-        day = instant.astimezone(zone).date()
-        midnight = datetime.combine(day, datetime.min.time())
-        # If the clocks change at midnight, local midnight maps to two instants. Accept both.
-        starts = midnight.replace(tzinfo=zone), attach_time_zone(midnight, zone)
-        is_start_of_day = any(start.astimezone(UTC) == instant for start in starts)
-        return (day - EPOCH.date()).days if is_start_of_day else None
-    except OverflowError, ValueError:
-        return None
 
 
 def localize_times(value: Any, zone: tzinfo) -> Any:

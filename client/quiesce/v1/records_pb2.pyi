@@ -1015,8 +1015,8 @@ class WriteRequest(_message.Message):
     statement as partially applied.
     """
     value_rules_digest: _builtins.bytes
-    """Set by the Python client, which fills in defaults and converts DATEs before it writes: a digest of the parts of the
-    schema that it used. If they have changed, the write fails with INVALID_REQUEST. Other clients leave it empty.
+    """Set by the Python client, which converts values and fills in defaults before it writes: a digest of the parts of the
+    schema that it used. If they have changed, the write fails with VALUE_RULES_CHANGED. Other clients leave it empty.
     """
     @_builtins.property
     def operations(self) -> _containers.RepeatedCompositeFieldContainer[Global___Operation]:

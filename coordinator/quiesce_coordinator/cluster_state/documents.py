@@ -231,7 +231,7 @@ class DocumentStore[Value]:
 
     async def _write(self, operations: Sequence[Operation]) -> Sequence[WrittenRecord]:
         """Commit a transaction. Its first operation is on a document of this class."""
-        return await self._client.database(SYSTEM).write(operations)
+        return await self._client.raw.write(SYSTEM, operations)
 
     def _decode_record(self, record: RawRecord) -> Value:
         return self._class.decode(record.document())

@@ -21,12 +21,12 @@ from quiesce.errors import (
     ClusterReplaced,
     DatabaseImporting,
     DeadlineExceeded,
-    InvalidRequest,
     MaxResponseBytesExceeded,
     QuiesceError,
     ReadTooLarge,
     ScanStalled,
     SessionExpired,
+    ValueRulesChanged,
     ViewClosed,
 )
 from quiesce.internal.v1.peer_pb2 import Outcome
@@ -136,12 +136,10 @@ class ViewProvider:
             raise SessionExpired(session_id=session_id)
 
     def check_value_rules(self, request: records_pb2.WriteRequest) -> None:
-        """Check that a client has completed a write with the current schema. Raises InvalidRequest otherwise."""
+        """Check that a client has completed a write with the current schema. Raises ValueRulesChanged otherwise."""
         schema = self._state.store.state.databases.get(request.database)
         if schema is not None and not schema.importing and schema.value_rules_digest != request.value_rules_digest:
-            raise InvalidRequest(
-                detail=f"`value_rules_digest` does not match database `{schema.name}`. Read its schema again"
-            )
+            raise ValueRulesChanged(database=schema.name, digest=schema.value_rules_digest.hex())
 
     def find_stored_outcome(self, request: records_pb2.WriteRequest) -> Outcome | None:
         """Return the stored outcome of an already applied write, or None if the write must go through the log.

@@ -93,7 +93,7 @@ def test_expectations_on_a_large_record_harm_no_other_user(bystanders: Bystander
 def test_flood_of_costly_writes_harms_no_other_user(bystanders: Bystanders, flooder: Client) -> None:
     document = {"@class": "Tagged", "tags": [str(number) for number in range(100_000)]}
     tagged = flooder.database("mine").write([create(document)])[0].rid
-    send = partial(flooder.database("mine").write, [update(tagged, document)], timeout=15)
+    send = partial(flooder.raw.write, "mine", [update(tagged, document)], timeout_s=15)
     with flood(send, callers=16) as results, bystanders.unharmed():
         until(lambda: results["ok"] >= 3, 120, "the flood has begun")
 

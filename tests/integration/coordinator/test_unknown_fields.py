@@ -199,15 +199,15 @@ async def test_unknown_fields_survive_a_lost_response(name: str, monkeypatch: py
     await store_as_later_version(client, documents, SAMPLES[name](1))
     store = DocumentStore(client, documents)
     [entry] = await store.load_all()
-    database_class = type(client.database(SYSTEM))
-    write = database_class.write
+    raw_class = type(client.raw)
+    write = raw_class.write
 
     async def lose_response(*arguments: Any) -> None:
         await write(*arguments)
         raise OutcomeUnknown
 
     with monkeypatch.context() as patch:
-        patch.setattr(database_class, "write", lose_response)
+        patch.setattr(raw_class, "write", lose_response)
         await store.compare_and_set(entry, SAMPLES[name](2))
     await store.compare_and_set(entry, SAMPLES[name](3))
     assert await check_is_stored_with_later_fields(client, documents) == SAMPLES[name](3)

@@ -20,6 +20,7 @@ from quiesce.client.raw import AsyncRawClient
 from quiesce.client.record_change import ChangeFunction, RecordChange
 from quiesce.client.results import WriteResult
 from quiesce.client.sql.options import StatementOptions
+from quiesce.client.value_rules import ValueRules
 from quiesce.errors import UNCERTAIN_WRITE, note_interrupt
 from quiesce.records import RID, CommandResult, Record, Row
 from quiesce.records.arguments import Duration, SqlParameters
@@ -86,7 +87,7 @@ class DatabaseBase(Blocking[AsyncDatabase]):
 
     def change(self, rid: RID | str, function: ChangeFunction, *, timeout: Duration | None = None) -> Record:
         """Update a record by applying a function to it, without overwriting concurrent changes."""
-        change = RecordChange(self._async_client, rid, function, self._raw.resolve_timeout(timeout))
+        change = RecordChange(ValueRules(self._raw, self.name), rid, function, self._raw.resolve_timeout(timeout))
         while change.record is None:
             document = self._thread.run(change.read_document())
             # The function runs in the caller's thread, so it may use this client and does not block other threads.

@@ -47,54 +47,8 @@ class Client(base.BlockingClient[AsyncClient]):
     A write is applied exactly once, even if the client has to send it several times. If the client cannot determine
     whether a write was applied, it raises OutcomeUnknown. A NotApplied error guarantees that nothing was changed.
 
-    The client does not restart a request because it is slow. If a response is a second late, the client sends a health
-    check to that server, and moves the request to another server only if the check fails. A frozen server therefore
-    costs about two seconds, or up to seven while large requests are on their way to it. Behind an HTTP/2 proxy without
-    health checks, this cost can recur every 15 seconds. A request that is not safe to repeat, such as dropping a
-    database, is never moved. It fails with `OutcomeUnknown`.
-
-    If a node has been out of contact with a quorum for ten seconds, it rejects all reads, even with `stale=True`. This
-    is because an isolated node cannot check whether your token has been revoked.
-
-    If a node lags or is cut off from the others, a read that reaches it is delayed by about a second, and then retried
-    on another node. The client avoids that node until it is less than half a second behind. If no node is ready, the
-    client tries them all.
-
-    To detect that a standby has been promoted, the client polls all addresses every five seconds. It also polls them
-    whenever a failed call suggests that the primary is down or has been replaced.
-
-    The client switches to another cluster only if that cluster is a standby that has been promoted to primary. This can
-    happen several times during the life of a client. The client never switches to a restored cluster, a staging cluster
-    or a former primary.
-
-    This happens to operations that are in progress when the client switches:
-
-    * A write that the old primary rejected or never received: The write is sent to the new primary. If no standby is
-      promoted within 80% of `timeout`, it fails with `ReadOnlyCluster` or `NoAnswer`.
-    * A write that got no response: The write raises `OutcomeUnknown`, because the new primary could not recognize a
-      retry as a duplicate. Check the result as usual.
-    * A read: The read is retried on the new primary. A scan or query that has already returned rows either finishes on
-      the old primary or fails.
-    * A statement: The statement is rerun on the new primary, or fails with `PartlyApplied` if it has already written
-      some batches. A script fails if an earlier statement in it has written data.
-    * An open transaction: The commit fails with `TransactionAborted`. Run the transaction again.
-    * A watch: The watch raises `ClusterReplaced`. Start over with a new scan.
-    * A change through `client.admin` or `client.users`: The change is never retried on the other cluster. Later calls
-      go to the new primary, unless you set `follow_primary=False`.
-
-    To read from the standby, create a separate client with only the standby's addresses. If you list both sites, the
-    client uses the standby only if the primary is unreachable at startup, and switches to the primary as soon as both
-    sites respond.
-
-    When you give a client the addresses of both sites, be aware of these limitations:
-
-    * The client cannot detect a promotion while the standby is unreachable.
-    * After a switch, reads with `min_index` are linearizable even if you pass `stale=True`, because log indexes cannot
-      be compared between clusters.
-    * If one site hangs, a new client's first call is delayed by up to a second.
-    * Never include the addresses of a test cluster that you restored from a backup. If the primary is down, a new
-      client could mistake the test cluster for the primary's replacement.
-    * If two standbys were both promoted, the order of the addresses determines which one the client uses.
+    A request moves to another node if its node fails a health check. Given the addresses of both sites, the client
+    follows a promoted standby, but never switches to a restored cluster, a staging cluster or a former primary.
 
     Attributes:
         admin: manages the nodes of the cluster.
@@ -418,24 +372,7 @@ class Database(base.DatabaseBase):
         Up to 1,024 writes may run at the same time; further writes wait. The cluster decides the order of concurrent
         writes.
 
-        The following calls keep the graph consistent, so that no edge is left attached to only one vertex:
-
-        * `create_edge`, or `create` in an edge class: Adds the edge to both vertices. The class must extend `E`, and
-          both vertices must exist. Otherwise, the call raises `InvalidEdge`, `UnknownRecord` or `UnknownVertexKey`.
-        * `update` or `change` of an edge: Keeps `out` and `in` if you omit them, and moves the edge if you change them.
-        * `delete` of an edge: Removes the edge from both vertices.
-        * `update` or `change` of a vertex: Keeps the edges. Omit the edge fields or pass them unchanged; modifying them
-          raises `EdgeFieldChanged`.
-        * `delete` of a vertex: Raises `VertexHasEdges` if edges remain. The statement `DELETE VERTEX` deletes the edges
-          too.
-        * `drop_class`: Is refused if the class contains vertices or edges, even if another client creates the first one
-          at the same moment.
-
-        Two concurrent transactions can each find that an edge is missing, and create it. To prevent duplicates, declare
-        `out` and `in` as LINK properties of the edge class, and create one unique index on both.
-
-        To repair a damaged graph, pass `unsafe=True` to `create`, `update`, `delete` or `drop_class`. The call then
-        skips the graph checks, and does not update related records. Afterwards, run `CHECK DATABASE` in the console.
+        Operations on vertices and edges keep the graph consistent, so that no edge is left with only one vertex.
 
         Args:
             operations: at most 10,000 operations, for example `[create({"name": "Ada"}, class_name="Person")]`.
@@ -528,13 +465,7 @@ class Database(base.DatabaseBase):
         All rows come from one consistent state. The query runs in this process while you iterate, so most errors are
         raised during iteration. With AsyncDatabase, use `async for`, without `await`.
 
-        With AsyncDatabase, a statement runs in a worker thread unless it is a short lookup. Lookups are much faster,
-        and concurrent lookups share calls to the cluster. A query is a lookup if both of these apply:
-
-        * It reads records by id, or gives a value for every field of an index with `=` or `IN`, as in `SELECT FROM
-          Person WHERE name = ?`. The values may be parameters or literals.
-        * It only selects, sorts or aggregates fields, and compares them with constants. Other functions, arithmetic,
-          `MATCHES`, links and subqueries need a thread.
+        With AsyncDatabase, a statement runs in a worker thread, unless it only reads by id or by complete index keys.
 
         Args:
             statement: the SQL query. `SELECT FROM Person` returns whole records.
@@ -1474,7 +1405,7 @@ class RawClient(base.RawClientBase):
             undoes_period: replaces `undoes` if there are more than 10,000 statements.
             statement_continues: whether more writes of this statement follow. If a failover loses them, it reports the
                 statement as incomplete.
-            value_rules_digest: fail with InvalidRequest unless the schema has this digest (default: no check).
+            value_rules_digest: fail with ValueRulesChanged unless the schema has this digest (default: no check).
             timeout_s: the time limit for the whole call (default: the client's timeout).
         """
         return self._thread.run(
@@ -1606,8 +1537,7 @@ class RawClient(base.RawClientBase):
     def open_view(self, database: str) -> AbstractContextManager[DatabaseView]:
         """Open a view, which holds a consistent state of a database on one node for all reads of a statement.
 
-        Also cache the database definition (its schema), so that later simple queries can run without a view. They
-        send the definition's digest for the node to detect schema changes, so nothing is cached without a digest.
+        Also cache the database definition (its schema), so that later simple queries can run without a view.
         """
         return super().open_view(database)
 

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any
 
 from quiesce.client.sql.options import DEFAULT_OPTIONS, StatementOptions
-from quiesce.client.sql.single_reads import KnownDefinition, SingleRead, ViewNeeded, may_need_one_read, send_single_read
+from quiesce.client.sql.single_reads import SingleRead, ViewNeeded, may_need_one_read, send_single_read
 from quiesce.client.sql.statements import (
     ClientDatabase,
     ClientView,
@@ -27,6 +27,7 @@ from quiesce.errors import QuiesceError, ReadTooLarge
 from quiesce.records import Row
 from quiesce.records.arguments import SqlParameters
 from quiesce.sql.execution import run_query
+from quiesce.sql.known_definitions import KnownDefinition
 from quiesce.sql.parsing.tables import is_parser_loaded
 from quiesce.sql.public_results import convert_row, convert_rows
 from quiesce.sql.reads.lookups import Lookup
@@ -56,7 +57,7 @@ def execute_query(
     select = parse_argument(statement, values, named_values)
     # This generator is lazy: it opens a view only when it is iterated.
     rows_from_view = run_query(access, select)
-    definition = client.definitions.get(database)
+    definition = client.definitions.get_for_query(database)
     if definition is None or not isinstance(select, Select):
         return rows_from_view
 
@@ -106,7 +107,7 @@ class AsyncQuery:
     async def run_on_loop(self) -> list[Row] | None:
         """Return all rows, or None if the caller must continue with `run_in_thread`."""
         client = self._client
-        definition = client.definitions.get(self._database)
+        definition = client.definitions.get_for_query(self._database)
         if definition is None or not is_parser_loaded() or not self._is_short():
             return None
         select = parse_argument(self._statement, self._values, self._named_values)

@@ -5,20 +5,17 @@ if that definition is still current, so the schema and the records are as consis
 Otherwise the query restarts with a view, which replaces the cached definition, and with it all cached plans.
 """
 
-import copy
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NoReturn
 
 from quiesce.client.connections import Connection
 from quiesce.errors import QuiesceError
-from quiesce.records.schema import Schema
 from quiesce.sql.expressions.graph import GRAPH_FUNCTIONS
-from quiesce.sql.reads.lookups import PlanCache
+from quiesce.sql.known_definitions import KnownDefinition
 from quiesce.sql.rows import SqlRow
 from quiesce.sql.syntax import ClassTarget, FunctionCall, MemberAccess, MethodCall, RecordTarget, Select
 from quiesce.sql.variables import walk_syntax_tree
 from quiesce.unicode import to_lower_case
-from quiesce.v1.databases_pb2 import Database
 from quiesce.v1.records_pb2 import GetRequest, LookupRequest, ReadRangesRequest
 
 # Sends a request to any serving node, with the method that its first argument selects, and returns the response.
@@ -36,20 +33,6 @@ _METHODS: dict[type, Callable[[Connection], Any]] = {
 
 class ViewNeeded(Exception):
     """A query cannot be completed with one read. It has not returned any rows yet, and must restart with a view."""
-
-
-class KnownDefinition(NamedTuple):
-    """A database definition cached from an earlier view, with its plans. Its record counts may be out of date."""
-
-    schema: Schema
-    digest: bytes
-    plans: PlanCache
-
-    @classmethod
-    def from_view(cls, database: Database, digest: bytes) -> KnownDefinition:
-        """Copy a view's definition, because the statement that uses the view may modify the original."""
-        schema = Schema(copy.deepcopy(database))
-        return cls(schema, digest, PlanCache(schema))
 
 
 def may_need_one_read(select: Select) -> bool:

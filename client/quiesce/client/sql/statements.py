@@ -24,7 +24,7 @@ from quiesce.client.connections import Connection
 from quiesce.client.lifecycle import process
 from quiesce.client.results import WriteResult
 from quiesce.client.sql.options import DEFAULT_OPTIONS, StatementOptions
-from quiesce.client.sql.single_reads import KnownDefinition, SingleRead
+from quiesce.client.sql.single_reads import SingleRead
 from quiesce.client.sql.views import NodeView
 from quiesce.durations import CANCEL_GRACE_S
 from quiesce.errors import (
@@ -40,6 +40,7 @@ from quiesce.records.schema import Schema
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.sql.database_access import DatabaseView, IndexPage, ScannedRecord
 from quiesce.sql.execution import StatementResult, WriteStatement, run_command
+from quiesce.sql.known_definitions import KnownDefinitions
 from quiesce.sql.parsing.parameters import Parameters
 from quiesce.sql.parsing.parser import is_script, parse_script, parse_statement
 from quiesce.sql.record_writes import RecordWrite, build_operations
@@ -72,7 +73,7 @@ class CoroutineRunner(Protocol):
 class StatementClient(Protocol):
     """The part of AsyncRawClient that a statement uses."""
 
-    definitions: dict[str, KnownDefinition]
+    definitions: KnownDefinitions
 
     async def write(
         self,

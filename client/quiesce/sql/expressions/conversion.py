@@ -17,6 +17,7 @@ from typing import Any
 
 from quiesce.errors import QuiesceError
 from quiesce.records import RID, Byte, Document, EmbeddedSet, Float, Instant, Long, Short
+from quiesce.records.dates import LocalMidnight, list_midnights
 from quiesce.records.encoding import EPOCH, MILLISECOND
 from quiesce.records.types import is_string
 from quiesce.sql.times import MONTH_NAMES, WEEKDAY_NAMES, attach_time_zone
@@ -66,6 +67,7 @@ _TYPES_BY_CLASS: dict[type, ValueType] = {
     str: ValueType.STRING,
     date: ValueType.DATE,
     datetime: ValueType.DATETIME,
+    LocalMidnight: ValueType.DATETIME,
     Instant: ValueType.DATETIME,
     bytes: ValueType.BINARY,
     RID: ValueType.LINK,
@@ -77,6 +79,7 @@ _TYPES_BY_CLASS: dict[type, ValueType] = {
     dict: ValueType.MAP,
     Document: ValueType.DOCUMENT,
 }
+_RECAST_CLASSES = (int, LocalMidnight)
 _NUMBER_TYPE_SET = frozenset(NUMBER_TYPES)
 _WIDENED_TYPES = frozenset((ValueType.INTEGER, ValueType.LONG))
 # What Java's `trim` removes.
@@ -167,7 +170,8 @@ def convert(value: Any, target: ValueType, zone: tzinfo = UTC) -> Any:
     """
     source = get_type(value)
     # Integers are converted even if the SQL type matches, because the Python class may not: a large int becomes a Long.
-    if value is None or (source is target and (isinstance(value, bool) or not isinstance(value, int))):
+    # Likewise, a LocalMidnight becomes a plain datetime.
+    if value is None or (source is target and (isinstance(value, bool) or not isinstance(value, _RECAST_CLASSES))):
         return value
     conversion = CONVERSIONS.get((source, target))
     if conversion is None:
@@ -247,7 +251,7 @@ def to_milliseconds(time: date | Instant, zone: tzinfo = UTC) -> int:
     if isinstance(time, Instant):
         return int(time)
     if not isinstance(time, datetime):
-        time = datetime(time.year, time.month, time.day, tzinfo=zone)
+        return list_midnights(zone, (time - EPOCH.date()).days)[-1]
     return (time - EPOCH) // MILLISECOND
 
 

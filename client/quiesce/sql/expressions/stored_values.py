@@ -17,7 +17,14 @@ import msgspec
 
 from quiesce.indexing import KeyField, decode_key, encode_value
 from quiesce.records import RID, Byte, Document, EmbeddedSet, Float, Instant, Long, RawRecord, RecordKind, Short
-from quiesce.records.decoding import RESERVED_KEYS, choose_field_decoder, split_document, stream_field_links
+from quiesce.records.dates import LocalMidnight, replace_midnights
+from quiesce.records.decoding import (
+    MAX_FIELD_TYPES_BYTES,
+    RESERVED_KEYS,
+    choose_field_decoder,
+    split_document,
+    stream_field_links,
+)
 from quiesce.records.schema import Schema
 from quiesce.sql.database_access import ScannedRecord
 from quiesce.sql.expressions.conversion import (
@@ -36,12 +43,10 @@ _INTEGER_CLASSES = frozenset((type(None), Byte, Short, int, Long))
 _FITTING_CLASSES: dict[str, frozenset[type]] = {
     **dict.fromkeys(NUMBER_TYPES, _INTEGER_CLASSES | {Float, float, Decimal}),
     **dict.fromkeys(INTEGER_TYPES, _INTEGER_CLASSES),
-    **dict.fromkeys(TIME_TYPES, _INTEGER_CLASSES | {date, datetime, Instant}),
+    **dict.fromkeys(TIME_TYPES, _INTEGER_CLASSES | {date, datetime, LocalMidnight, Instant}),
     ValueType.STRING: frozenset((type(None), str)),
 }
 _decode_exact_json = msgspec.json.Decoder(float_hook=Decimal).decode
-# A longer `@fieldTypes` lists the items of one particular collection, so it is not worth caching.
-MAX_FIELD_TYPES_BYTES = 2_000
 # Errors that a damaged body may raise. Callers fall back to decoding the whole record, which reports the damage.
 DECODING_ERRORS = (msgspec.DecodeError, ValueError, ArithmeticError, RecursionError)
 _SPECIAL_NAMES = RESERVED_KEYS | {"@class", "@this"}
@@ -112,12 +117,16 @@ class RowDecoder:
         zone = self._schema.time_zone
         if declared is None and zone is UTC:
             return decode
+        owner = self._schema.owners.get(cluster_id)
+        definition = self._schema.find_property(owner.name, name) if owner else None
 
         def decode_and_check(text: bytes) -> Any:
             value = decode(text)
             if declared is not None and type(value) not in declared.plain_classes and declared.needs_conversion(value):
                 raise ValueError(f"field `{name}` does not match its property type")
-            return value if zone is UTC else localize_times(value, zone)
+            if zone is UTC:
+                return value
+            return replace_midnights(localize_times(value, zone), definition, self._schema, LocalMidnight.from_date)
 
         return decode_and_check
 

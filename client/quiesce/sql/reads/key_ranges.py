@@ -23,6 +23,7 @@ from quiesce.indexing import (
     decode_key,
     encode_key,
 )
+from quiesce.records.dates import list_midnights
 from quiesce.records.schema import Schema
 from quiesce.records.types import is_string
 from quiesce.sql.expressions.conversion import (
@@ -447,6 +448,9 @@ def _locate_time(key_field: KeyField, value: Any, schema: Schema) -> _Bounds:
     low, high = sorted((time_ms, utc_ms))
     bounds = _locate_integers(key_field, low, high, is_exact=low == high)
     midnights = [(time_ms // DAY_MS + days) * DAY_MS for days in (0, 1)]
+    for day in (time_ms // DAY_MS, time_ms // DAY_MS + 1):
+        # If the clocks repeat midnight, a DATE at the first one compares like the second.
+        midnights += list_midnights(zone, day)[:-1]
     exceptions = [_locate_integers(key_field, midnight, midnight, is_exact=True).equal for midnight in midnights]
     return bounds._replace(exceptions=exceptions)
 

@@ -11,10 +11,11 @@ from typing import Any, TypedDict, cast
 import msgspec
 
 from quiesce.caching import cache_once
+from quiesce.records.decoding import MAX_FIELD_TYPES_BYTES
 from quiesce.sql.database_access import ScannedRecord
 from quiesce.sql.expressions.evaluation import EvaluationContext, compile_condition
 from quiesce.sql.expressions.graph import GRAPH_FUNCTIONS
-from quiesce.sql.expressions.stored_values import DECODING_ERRORS, MAX_FIELD_TYPES_BYTES, RowDecoder
+from quiesce.sql.expressions.stored_values import DECODING_ERRORS, RowDecoder
 from quiesce.sql.reads.planner import QueryPlan
 from quiesce.sql.rows import SqlRow
 from quiesce.sql.syntax import Expression, Field, FunctionCall, Projection, Star, walk_expression

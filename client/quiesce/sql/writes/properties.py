@@ -9,6 +9,7 @@ from typing import Any
 from quiesce.caching import cache_once
 from quiesce.errors import QuiesceError, StatementNotSupported, UnfitValue
 from quiesce.records import RID, Document, EmbeddedSet, LinkBag, LinkList, LinkMap, LinkSet
+from quiesce.records.dates import LocalMidnight
 from quiesce.records.schema import Schema
 from quiesce.records.types import is_string
 from quiesce.sql.expressions.conversion import (
@@ -73,32 +74,37 @@ class PropertyConverter:
     """Converts computed values to the form that a record stores. Collections are always copied, never shared.
 
     Its methods raise UnfitValue if a value cannot be converted, and StatementNotSupported for an unusable default.
+    `keeps_scalar` takes a type name and a scalar value, and returns True to leave that value unconverted.
     """
 
-    def __init__(self, context: EvaluationContext) -> None:
+    def __init__(self, context: EvaluationContext, keeps_scalar: Callable[[str, Any], bool] | None = None) -> None:
+        self._keeps_scalar = keeps_scalar
         self._context = context
         self._schema = context.schema
         self._default_depth = 0
+        # The scalar defaults that were computed from a literal, by their text and type.
+        self._constant_defaults: dict[tuple[str, str], Any] = {}
 
     def convert_field(self, document: Mapping[str, Any], name: str, value: Any) -> Any:
         """Return the value to store in a field of a document or a map."""
         declared = find_declared_property(document, name, self._schema)
         if declared is None or value is None:
             return self._copy_value(value)
-        with _explain_unfit_value(value, f"{declared.type}, the type of property {document['@class']}.{name}"):
+        try:
             return self._convert_to_property(value, declared)
+        except ValueError:
+            raise _build_unfit_error(
+                value, f"{declared.type}, the type of property {document['@class']}.{name}"
+            ) from None
 
     def convert_item(self, declared: PropertyDefinition | None, value: Any) -> Any:
         """Return the value to store in the list, set or map of a property."""
         if declared is None or build_empty_collection(declared) is None:
             return self._copy_value(value)
-        with _explain_unfit_value(value, f"an item of the {declared.type} property {declared.name}"):
+        try:
             return self._convert_to_item(value, declared)
-
-    def convert_date(self, value: Any) -> Any:
-        """Return the value to store as a DATE."""
-        with _explain_unfit_value(value, "DATE"):
-            return self._convert_to_type(value, "DATE", "")
+        except ValueError:
+            raise _build_unfit_error(value, f"an item of the {declared.type} property {declared.name}") from None
 
     def _convert_to_property(self, value: Any, declared: PropertyDefinition) -> Any:
         type_name = declared.type.upper()
@@ -126,11 +132,13 @@ class PropertyConverter:
             return self._copy_document(fields, fields.get("@class") or linked_class or None)
         if type_name not in SCALAR_TYPES or (type_name == "DOUBLE" and isinstance(value, RoundedDouble)):
             return self._copy_value(value)
+        if self._keeps_scalar and not self._default_depth and self._keeps_scalar(type_name, value):
+            return value
         zone = self._schema.time_zone
         converted = convert(value, ValueType(type_name), zone)
         # As in OrientDB, a DATE is midnight in the database's zone. A Python `date` would be stored as midnight UTC.
         if type(converted) is date and zone is not UTC:
-            return convert(converted, ValueType.DATETIME, zone)
+            return LocalMidnight.from_date(converted, zone)
         return converted
 
     def _copy_value(self, value: Any) -> Any:
@@ -164,11 +172,7 @@ class PropertyConverter:
                 try:
                     document[declared.name] = self.compute_default(declared)
                 except QuiesceError as error:
-                    cause = error.message().removesuffix(".")
-                    errors[declared.name] = StatementNotSupported(
-                        what=f"The default `{declared.default_value[:100]}` of property {class_name}.{declared.name}",
-                        instead=f": set the field explicitly, or change the default. {cause}",
-                    )
+                    errors[declared.name] = build_default_error(class_name or "", declared, error)
         yield document
         for name, default_error in errors.items():
             if name not in document:
@@ -176,16 +180,22 @@ class PropertyConverter:
 
     def compute_default(self, declared: PropertyDefinition) -> Any:
         """Compute a property's default value for a new document. Raises QuiesceError if that fails."""
+        if (constant := self._constant_defaults.get((declared.default_value, declared.type))) is not None:
+            return constant
         if self._default_depth >= _MAX_DEFAULT_DEPTH:
             raise UnfitValue(detail="the default contains itself")
         expression = _parse_default(declared.default_value, declared.type.upper())
         value = compile_expression(expression, self._context)(ComputedRow({}))
         self._default_depth += 1
         try:
-            with _explain_unfit_value(value, declared.type):
-                return None if value is None else self._convert_to_property(value, declared)
+            converted = None if value is None else self._convert_to_property(value, declared)
+        except ValueError:
+            raise _build_unfit_error(value, declared.type) from None
         finally:
             self._default_depth -= 1
+        if isinstance(expression, Literal) and not isinstance(converted, dict | list | set):
+            self._constant_defaults[declared.default_value, declared.type] = converted
+        return converted
 
 
 def check_default(declared: PropertyDefinition, schema: Schema) -> None:
@@ -197,12 +207,16 @@ def check_default(declared: PropertyDefinition, schema: Schema) -> None:
     )
 
 
-@contextmanager
-def _explain_unfit_value(value: Any, target: str) -> Iterator[None]:
-    try:
-        yield
-    except ValueError:
-        raise UnfitValue(detail=f"`{to_text(value)[:100]}` cannot be converted to {target}") from None
+def build_default_error(class_name: str, declared: PropertyDefinition, cause: QuiesceError) -> StatementNotSupported:
+    """Return the error for a new document that needs a default that cannot be computed."""
+    return StatementNotSupported(
+        what=f"The default `{declared.default_value[:100]}` of property {class_name}.{declared.name}",
+        instead=f": set the field explicitly, or change the default. {cause.message().removesuffix('.')}",
+    )
+
+
+def _build_unfit_error(value: Any, target: str) -> UnfitValue:
+    return UnfitValue(detail=f"`{to_text(value)[:100]}` cannot be converted to {target}")
 
 
 def _require_map(value: Any) -> Mapping[str, Any]:

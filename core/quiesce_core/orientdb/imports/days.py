@@ -8,7 +8,6 @@ and a merge moves them to the zone of the target database.
 import json
 import re
 from collections import Counter
-from collections.abc import Iterable
 from contextlib import suppress
 from datetime import UTC, tzinfo
 from itertools import groupby
@@ -18,13 +17,14 @@ from typing import NamedTuple
 import msgspec
 
 from quiesce.errors import TimeZoneRequired
+from quiesce.records.dates import find_day, holds_dates
 from quiesce.records.encoding import EPOCH, MILLISECOND
 from quiesce.records.schema import Schema, load_time_zone
 from quiesce.sql.expressions.conversion import to_milliseconds
-from quiesce.sql.times import attach_time_zone, find_day
+from quiesce.sql.times import attach_time_zone
 from quiesce.text import DAY_MS, HOUR_MS, MINUTE_MS
 from quiesce.unicode import to_lower_case
-from quiesce.v1.databases_pb2 import Database, PropertyDefinition
+from quiesce.v1.databases_pb2 import Database
 from quiesce_core.orientdb.options import ImportOptions
 from quiesce_core.orientdb.record_text import DOCUMENT, ExportedRecord
 from quiesce_core.orientdb.survey import ExportSurvey
@@ -229,13 +229,10 @@ def _collect_date_fields(survey: ExportSurvey) -> dict[str, frozenset[str]]:
     for classes in (survey.record_classes, [*survey.classes, *survey.target_classes]):
         schema = Schema(Database(classes=classes))
         for name in schema.classes:
-            if fields := _list_date_properties(schema.get_properties(name).values()):
+            properties = schema.get_properties(name).values()
+            if fields := frozenset(declared.name for declared in properties if holds_dates(declared)):
                 fields_by_class[name] = fields | fields_by_class.get(name, frozenset())
     return fields_by_class
-
-
-def _list_date_properties(properties: Iterable[PropertyDefinition]) -> frozenset[str]:
-    return frozenset(prop.name for prop in properties if "DATE" in (prop.type.upper(), prop.linked_type.upper()))
 
 
 def _match_name(name: str) -> bytes:

@@ -2,7 +2,8 @@
 
 import asyncio
 from collections.abc import Iterator
-from datetime import UTC, date, datetime, timedelta
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
 from random import Random
 from typing import Any
 from zoneinfo import ZoneInfo, available_timezones
@@ -14,11 +15,12 @@ from quiesce import Key, Record, create, create_edge, delete, errors, expect_fre
 from quiesce.client import Database
 from quiesce.client.raw import AsyncRawClient
 from quiesce.date_keys import find_local_midnight, find_utc_midnight
-from quiesce.records import Document
+from quiesce.records import RID, Document, Float, Long, Short
 from quiesce.text import DAY_MS
 from quiesce.v1.databases_pb2 import ClassDefinition, PropertyDefinition, RecordCluster
 from quiesce.v1.databases_pb2 import Database as Definition
 from quiesce.v1.node_pb2 import ClusterLevel
+from quiesce.v1.records_pb2 import Create, Operation
 from quiesce_cli.web.server import WebServer
 from tests.support.cluster import InProcessCluster
 from tests.support.cluster.database import NAME, SqlDatabase
@@ -27,6 +29,29 @@ from tests.support.nodes import entries
 from tests.support.tools.asgi import LOGGED_IN, AsgiResponse, send_request
 
 ZONES = ("UTC", "Europe/Rome", "Europe/London", "America/Sao_Paulo", "Pacific/Auckland", "Pacific/Honolulu")
+# The days on which the clocks changed at midnight, each with the hours in UTC at which it was midnight.
+CHANGING_DAYS = [
+    ("America/Sao_Paulo", date(2018, 11, 4), [3]),
+    ("America/Sao_Paulo", date(2018, 2, 18), [3]),
+    ("America/Havana", date(2020, 3, 8), [5]),
+    ("America/Havana", date(2020, 11, 1), [4, 5]),
+    ("Asia/Beirut", date(2020, 3, 29), [-2]),
+    ("Asia/Beirut", date(2020, 10, 25), [-2]),
+]
+# For each property: its type, a value of another type, and what is stored for that value.
+CONVERSIONS: dict[str, tuple[str, Any, Any]] = {
+    "weight": ("DOUBLE", 3, 3.0),
+    "ratio": ("FLOAT", 0.5, Float(0.5)),
+    "visits": ("LONG", 7, Long(7)),
+    "floor": ("SHORT", "12", Short(12)),
+    "guests": ("INTEGER", 4.0, 4),
+    "fee": ("DECIMAL", 19.99, Decimal("19.99")),
+    "code": ("STRING", 42, "42"),
+    "open": ("BOOLEAN", "true", True),
+    "host": ("LINK", "#9:1", RID(9, 1)),
+    "tags": ("EMBEDDEDSET STRING", ["a", 1, "a"], {"a", "1"}),
+    "scores": ("EMBEDDEDMAP DOUBLE", {"a": 1}, {"a": 1.0}),
+}
 DAY = date(2020, 7, 2)
 SCHEMA = (
     "CREATE CLASS Address",
@@ -40,6 +65,7 @@ SCHEMA = (
     "CREATE PROPERTY Event.price DECIMAL (DEFAULT '1.50')",
     "CREATE PROPERTY Event.holidays EMBEDDEDLIST DATE",
     "CREATE PROPERTY Event.address EMBEDDED Address",
+    *(f"CREATE PROPERTY Event.{name} {type_name}" for name, (type_name, _, _) in CONVERSIONS.items()),
     "CREATE INDEX Event.day ON Event (day) UNIQUE",
     "CREATE CLASS Follows EXTENDS E",
     "CREATE PROPERTY Follows.weight INTEGER (DEFAULT 1)",
@@ -98,6 +124,7 @@ def draw_fields(random: Random) -> dict[str, Any]:
         return random.choice((date(2018, 11, 4), date(1950, 1, 1) + timedelta(days=random.randrange(30_000))))
 
     optional = {"status": "paid", "price": None, "holidays": [draw_day(), draw_day()], "address": {"since": draw_day()}}
+    optional |= {name: value for name, (_, value, _) in CONVERSIONS.items()}
     return {"day": draw_day()} | {name: value for name, value in optional.items() if random.random() < 0.6}
 
 
@@ -107,6 +134,7 @@ def test_all_routes_store_the_same_record(site: Site, zone: str) -> None:
     database = site.database
     for fields in (draw_fields(random) for _ in range(3)):
         expected = {"@class": "Event", "status": "new", "opened": date(2001, 6, 3), "price": 1.5, **fields}
+        expected |= {name: stored for name, (_, _, stored) in CONVERSIONS.items() if name in fields}
         if "address" in fields:
             expected["address"] = Document({"@class": "Address", "country": "IT", **fields["address"]})
         bodies = set()
@@ -125,6 +153,75 @@ def test_all_routes_store_the_same_record(site: Site, zone: str) -> None:
             bodies |= {record.body, database.get_one(record.rid).body}
             database.write([delete(record.rid)])
         assert len(bodies) == 1
+
+
+@pytest.mark.parametrize("zone", ["UTC"])
+def test_update_converts_new_values_as_sql_does(site: Site) -> None:
+    database = site.database
+    fields = {"status": "new"} | {name: value for name, (_, value, _) in CONVERSIONS.items()}
+    events = [create({"status": "new", "day": DAY + timedelta(days)}, class_name="Event") for days in range(4)]
+    rids = [written.rid for written in database.write(events)]
+    contents = [{"@class": "Event", "day": DAY + timedelta(days), **fields} for days in range(4)]
+    database.command(f"UPDATE {rids[0]} CONTENT ?", [contents[0]])
+    database.write([update(rids[1], contents[1])])
+    database.run_transaction(lambda tx: tx.write([update(rids[2], contents[2])]))
+    changed = database.change(rids[3], lambda _: contents[3])
+    for record in (*database.get(rids).values(), changed):
+        for name, (_, _, stored) in CONVERSIONS.items():
+            assert (record[name], type(record[name])) == (stored, type(stored)), (record.rid, name)
+    with pytest.raises(errors.UnfitValue, match=r"`many` cannot be converted to INTEGER, .* Event\.guests"):
+        database.write([update(rids[1], {**contents[1], "guests": "many"})])
+
+
+@pytest.mark.parametrize("zone", ["UTC"])
+def test_record_is_converted_even_if_it_resembles_an_earlier_one(site: Site) -> None:
+    site.sql.run("CREATE CLASS Item", "CREATE PROPERTY Item.size DOUBLE", "CREATE PROPERTY Item.name STRING")
+    values = [(1.5, "a"), (1.5, 1), (2, "a"), (Float(2), "a"), (None, True)] * 2
+    site.database.write([create({"size": size, "name": name}, class_name="Item") for size, name in values])
+    stored = [(type(item["size"]).__name__, item["name"]) for item in site.database.scan(class_name="Item")]
+    assert stored == [("float", "a"), ("float", "1"), ("float", "a"), ("float", "a"), ("NoneType", "true")] * 2
+
+
+@pytest.mark.parametrize("zone", ["UTC", "Europe/Rome", "Pacific/Honolulu"])
+def test_column_of_a_date_property_is_a_date(site: Site) -> None:
+    database = site.database
+    site.write({"day": DAY, "holidays": [DAY], "address": {"since": DAY}})
+    [event] = database.scan(class_name="Event")
+    for statement in (
+        "SELECT day AS found FROM Event",
+        f"SELECT day AS found FROM {event.rid}",
+        "SELECT max(day) AS found FROM Event GROUP BY day",
+        "SELECT holidays[0] AS found FROM Event",
+        "SELECT address.since AS found FROM Event",
+        "SELECT holidays AS found FROM Event UNWIND found",
+        "SELECT event.day AS found FROM (SELECT @rid AS event FROM Event)",
+        "SELECT day AS found FROM (SELECT *, 1 AS one FROM Event)",
+        "UPDATE Event SET status = 'seen' RETURN AFTER day AS found",
+        "UPDATE Event SET status = 'new' RETURN BEFORE day AS found",
+    ):
+        rows = database.query(statement) if statement.startswith("SELECT") else database.command(statement).rows
+        assert [row["found"] for row in rows] == [DAY], statement
+    [row] = database.query("SELECT holidays, day.asDatetime() AS time FROM Event")
+    assert row["holidays"] == [DAY]
+    assert type(row["time"]) is datetime
+
+
+@pytest.mark.parametrize(("zone", "day", "hours"), CHANGING_DAYS)
+def test_day_on_which_the_clocks_change_at_midnight(site: Site, day: date, hours: list[int]) -> None:
+    database = site.database
+    midnights = [datetime.combine(day, time(), UTC) + timedelta(hours=hour) for hour in hours]
+    for route in site.routes:
+        route({"day": day})
+        [record] = database.scan(class_name="Event")
+        assert b'"day":%d' % (midnights[-1].timestamp() * 1_000) in record.body
+        database.write([delete(record.rid)])
+    for midnight in midnights:
+        record = site.write_as_old_client(midnight)
+        assert record["day"] == day
+        for value in (day, str(day)):
+            for condition in ("day = ?", "day >= ?", "ifnull(day, 0) = ?"):
+                assert list(database.query(f"SELECT day FROM Event WHERE {condition}", [value])) == [{"day": day}]
+        database.write([delete(record.rid)])
 
 
 @pytest.mark.parametrize("zone", ["Europe/Rome", "Pacific/Auckland", "Pacific/Honolulu"])
@@ -160,7 +257,7 @@ def test_time_of_day_is_dropped_from_a_new_date_but_kept_in_a_stored_one(site: S
 
 
 @pytest.mark.parametrize("zone", ["UTC", "Europe/Rome"])
-def test_update_keeps_nested_values(site: Site, zone: str) -> None:
+def test_update_keeps_nested_values(site: Site) -> None:
     noon = datetime(2020, 7, 1, 10, tzinfo=UTC)
     fields = {
         "status": "old",
@@ -172,8 +269,10 @@ def test_update_keeps_nested_values(site: Site, zone: str) -> None:
     site.database.change(written.rid, lambda event: {**event, "status": "seen"})
     site.database.run_transaction(lambda tx: tx.write([update(written.rid, tx.get_one(written.rid))]))
     assert site.database.get_one(written.rid).document() == {"@class": "Event", **fields, "status": "seen"}
-    midnight_ms = find_local_midnight((DAY - date(1970, 1, 1)).days * DAY_MS, ZoneInfo(zone))
-    assert b"%d" % midnight_ms in site.database.get_one(written.rid).body
+
+    changed = site.database.change(written.rid, lambda event: {**event, "holidays": [*event["holidays"], str(DAY)]})
+    assert changed["holidays"] == [noon, "unknown", DAY]
+    assert site.database.get_one(written.rid) == changed
 
 
 @pytest.mark.parametrize("zone", ["UTC", "Europe/Rome"])
@@ -241,6 +340,29 @@ def test_create_follows_defaults_that_another_client_changes(site: Site) -> None
     assert create_address() == "FR"
     site.sql.run("DROP PROPERTY Address.country")
     assert create_address() is None
+
+
+async def test_only_a_changed_schema_makes_the_client_repeat_a_write() -> None:
+    cluster = InProcessCluster()
+    database = await cluster.async_client.create_database(NAME)
+    await database.create_class("Item", properties={"weight": "DOUBLE"})
+    cluster.calls.clear()
+    await asyncio.gather(*(database.write([create({"weight": 1}, class_name="Item")]) for _ in range(5)))
+    assert (cluster.calls["write"], cluster.calls["get_definition"]) == (10, 1)
+
+    cluster.calls.clear()
+    with pytest.raises(errors.InvalidRequest, match="kind"):
+        await database.write([Operation(create=Create(class_name="Item", body=b"{}"))])
+    assert (cluster.calls["write"], cluster.calls["get_definition"]) == (1, 0)
+
+
+async def test_client_completes_a_write_for_a_node_of_0_7_0() -> None:
+    cluster = InProcessCluster()
+    database = await cluster.async_client.create_database(NAME)
+    await database.create_class("Item", properties={"name": "STRING"})
+    cluster.fail["write"] = [errors.InvalidRequest(detail="unknown field 211: the client is newer than this node")]
+    [written] = await database.write([create({"name": 1}, class_name="Item")])
+    assert (await database.get_one(written.rid))["name"] == "1"
 
 
 def test_nodes_find_the_day_of_a_midnight_without_the_time_zone_database() -> None:

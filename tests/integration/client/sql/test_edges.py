@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from quiesce import RID, AsyncDatabase, Key, create, create_edge, delete, update
+from quiesce import RID, Key, create, create_edge, delete, update
+from quiesce.client.raw import AsyncRawClient
 from quiesce.errors import (
     BatchTooLarge,
     DuplicateKey,
@@ -174,11 +175,11 @@ def test_field_that_only_looks_like_an_edge_field_is_ordinary(graph: SqlDatabase
 
 
 def test_change_does_not_return_a_later_change(graph: SqlDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
-    write = AsyncDatabase.write
+    write = AsyncRawClient.write
 
-    async def write_and_interfere(people: AsyncDatabase, operations: Any, **options: Any) -> Any:
-        result = await write(people, operations, **options)
-        await write(people, [update(ADA, {"@class": "Person", "name": "Later"})])
+    async def write_and_interfere(raw: AsyncRawClient, name: str, operations: Any, **options: Any) -> Any:
+        result = await write(raw, name, operations, **options)
+        await write(raw, name, [update(ADA, {"@class": "Person", "name": "Later"})])
         return result
 
     async def check() -> None:
@@ -186,7 +187,7 @@ def test_change_does_not_return_a_later_change(graph: SqlDatabase, monkeypatch: 
             changed = await client.database(NAME).change(ADA, lambda _: {"name": "Eve"})
         assert (changed["name"], changed["out_Knows"]) == ("Eve", [EDGE])
 
-    monkeypatch.setattr(AsyncDatabase, "write", write_and_interfere)
+    monkeypatch.setattr(AsyncRawClient, "write", write_and_interfere)
     asyncio.run(check())
 
 

@@ -2,12 +2,12 @@
 
 import asyncio
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import pytest
 
-from quiesce.client import GetResult, WriteResult, WrittenRecord
+from quiesce.client import GetResult
 from quiesce.client.record_change import RecordChange
 from quiesce.errors import (
     InvalidRequest,
@@ -37,16 +37,15 @@ class SingleRecordClient:
         )
         self.troubles: list[Trouble] = []
 
-    async def get(self, ids: Iterable[RID], *, timeout: float) -> GetResult:
+    async def get(self, ids: Iterable[RID], timeout_s: float) -> GetResult:
         assert list(ids) == [ADA]
-        assert 0 < timeout <= self.timeout_s
+        assert 0 < timeout_s <= self.timeout_s
         return GetResult.from_records(1, [] if self.record is None else [self.record])
 
-    async def write(self, operations: Sequence[Operation], *, timeout: float) -> WriteResult:
-        assert 0 < timeout <= self.timeout_s
+    async def update(self, operation: Operation, timeout_s: float) -> Record:
+        assert 0 < timeout_s <= self.timeout_s
         if self.troubles:
             self.troubles.pop(0)(self)
-        [operation] = operations
         if self.record is None:
             raise UnknownRecord(rid=ADA, database="d")
         if self.record.version != operation.update.expected_version:
@@ -54,7 +53,7 @@ class SingleRecordClient:
         self.put(operation.update.body)
         if self.troubles and self.troubles[0] is lose_response:
             self.troubles.pop(0)(self)
-        return WriteResult([WrittenRecord(ADA, self.record.version)])
+        return self.record
 
     def put(self, body: bytes) -> None:
         assert self.record is not None
@@ -171,17 +170,17 @@ class SlowClient(SingleRecordClient):
 
     call_s = 0.0
 
-    async def get(self, ids: Iterable[RID], *, timeout: float) -> GetResult:
-        await asyncio.sleep(min(timeout, self.call_s))
-        if timeout < self.call_s:
-            raise NoAnswer(addresses="a:1", seconds=timeout, detail="no answer")
-        return await super().get(ids, timeout=timeout)
+    async def get(self, ids: Iterable[RID], timeout_s: float) -> GetResult:
+        await asyncio.sleep(min(timeout_s, self.call_s))
+        if timeout_s < self.call_s:
+            raise NoAnswer(addresses="a:1", seconds=timeout_s, detail="no answer")
+        return await super().get(ids, timeout_s)
 
-    async def write(self, operations: Sequence[Operation], *, timeout: float) -> WriteResult:
-        await asyncio.sleep(min(timeout, self.call_s))
-        if timeout < self.call_s:
+    async def update(self, operation: Operation, timeout_s: float) -> Record:
+        await asyncio.sleep(min(timeout_s, self.call_s))
+        if timeout_s < self.call_s:
             raise OutcomeUnknown(detail="no answer")
-        return await super().write(operations, timeout=timeout)
+        return await super().update(operation, timeout_s)
 
 
 @pytest.mark.parametrize("call_s", [0.3, 0.7, 0.9, 1.3, 2.4, 3.5])

@@ -1,0 +1,68 @@
+"""Reads and replaces single fields of a body. The other fields are not decoded, and keep their exact text."""
+
+import functools
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import msgspec
+
+from quiesce.records.decoding import MAX_FIELD_TYPES_BYTES, choose_field_decoder, decode_document, split_document
+from quiesce.records.encoding import encode_document
+from quiesce.records.shapes import SHAPE_SEPARATOR, parse_field_types
+
+_encode_json = msgspec.json.Encoder().encode
+
+
+class BodyEditor:
+    """A body that `decode_document` accepts.
+
+    Attributes:
+        fields: the JSON of each field, including `@class`.
+    """
+
+    __slots__ = ("_body", "_field_types", "fields")
+
+    def __init__(self, body: bytes) -> None:
+        self._body = body
+        self.fields = split_document(body)
+        self._field_types = bytes(self.fields.pop("@fieldTypes", b""))
+
+    def decode_field(self, name: str) -> Any:
+        """Return the value of a field that exists."""
+        if len(self._field_types) > MAX_FIELD_TYPES_BYTES or "=" in name:
+            return decode_document(self._body)[name]
+        return choose_field_decoder(self._field_types, name)(bytes(self.fields[name]))
+
+    def encode_with(self, values: Mapping[str, Any], first_names: Sequence[str] = ()) -> bytes:
+        """Return the body with some fields set. The fields in `first_names`, which must exist then, come first.
+
+        Raises:
+            InvalidDocument: a value cannot be encoded.
+        """
+        new_fields = split_document(encode_document(values))
+        new_types = bytes(new_fields.pop("@fieldTypes", b""))
+        fields: dict[str, Any] = {**dict.fromkeys(first_names), **self.fields, **new_fields}
+        is_short = len(self._field_types) + len(new_types) <= MAX_FIELD_TYPES_BYTES
+        merge = _merge_cached_field_types if is_short else _merge_field_types
+        if field_types := merge(tuple(fields), self._field_types, tuple(values), new_types):
+            fields["@fieldTypes"] = field_types
+        return _encode_json(fields)
+
+
+def _merge_field_types(names: tuple[str, ...], old_json: bytes, new_names: tuple[str, ...], new_json: bytes) -> str:
+    """Return the `@fieldTypes` for the fields `names`, with the entries for `new_names` taken from `new_json`."""
+    old_types, new_types = (
+        parse_field_types(msgspec.json.decode(text) if text.startswith(b'"') else "", dict.fromkeys(names))
+        for text in (old_json, new_json)
+    )
+    entries = []
+    for name in names:
+        codes, shapes = new_types if name in new_names else old_types
+        if name in codes:
+            entries.append(f"{name}={codes[name]}")
+        if name in shapes:
+            entries.append(f"{name}{SHAPE_SEPARATOR}{shapes[name]}")
+    return ",".join(entries)
+
+
+_merge_cached_field_types = functools.lru_cache(256)(_merge_field_types)  # noqa: TID251 - cheap
