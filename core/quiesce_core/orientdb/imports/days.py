@@ -86,6 +86,8 @@ class DayConverter:
         self._searched_names = [json.dumps(name).encode() for name in names] if is_searchable else None
         # Whether a value is midnight in the source zone, unless that is UTC.
         self._days: dict[bytes, bool] = {}
+        # The numbers that `_needs_parsing` has already accepted.
+        self._fitting_values: set[bytes] = set()
         self.moved_count = 0
         # The "misfits" are the DATEs that are not midnight. The first is described as `#12:3 born`.
         self.misfit_count = 0
@@ -133,7 +135,7 @@ class DayConverter:
         if self._searched_names is not None and not any(name in text for name in self._searched_names):
             return False
         fields: set[str] = set()
-        for class_name in set(_CLASS_NAME.findall(text)):
+        for class_name in _list_class_names(text):
             # A blob can contain anything.
             with suppress(ValueError):
                 fields |= self._get_date_fields(class_name)
@@ -142,7 +144,14 @@ class DayConverter:
         values = set(re.findall(rb"(?:%b)%b" % (b"|".join(map(_match_name, sorted(fields))), _VALUE), text))
         if self._moves_dates:
             return bool(values)
-        return not all(map(self._is_midnight, _NUMBER.findall(b" ".join(values))))
+        values = values.difference(self._fitting_values)
+        numbers = _NUMBER.findall(b" ".join(values))
+        if not all(map(self._is_midnight, numbers)):
+            return True
+        if len(self._fitting_values) < _MAX_CACHED_VALUES:
+            # Unlike single numbers, lists and maps rarely repeat, and can be large.
+            self._fitting_values |= values.intersection(numbers)
+        return False
 
     def _get_date_fields(self, class_json: bytes) -> frozenset[str]:
         return self._fields_by_class.get(to_lower_case(json.loads(class_json) or ""), frozenset())
@@ -233,6 +242,14 @@ def _collect_date_fields(survey: ExportSurvey) -> dict[str, frozenset[str]]:
             if fields := frozenset(declared.name for declared in properties if holds_dates(declared)):
                 fields_by_class[name] = fields | fields_by_class.get(name, frozenset())
     return fields_by_class
+
+
+def _list_class_names(text: bytes) -> set[bytes]:
+    """Return the JSON of each class name in a text. Usually all are the same, which counting shows much faster."""
+    first = _CLASS_NAME.search(text)
+    if first is not None and text.count(first[0]) == text.count(b"@class"):
+        return {first[1]}
+    return set(_CLASS_NAME.findall(text))
 
 
 def _match_name(name: str) -> bytes:
