@@ -105,6 +105,7 @@ from quiesce_node.membership.sole_member import (
     check_no_members_recorded,
     is_sole_initial_member,
     record_added_members,
+    record_first_member,
 )
 from quiesce_node.raft import Consensus, ConsensusOptions, StateTransferChecks
 from quiesce_node.raft.disk import mark_rollback_and_exit
@@ -620,6 +621,7 @@ class RunningNode:
                 proposals=self._proposals,
                 leadership=self._leadership,
                 explain_copy_refusal=self._replica_monitor.explain_copy_refusal,
+                record_growth=partial(record_first_member, config, self._state),
             ),
             max_lag_entries=config.max_lag_entries,
             data=self._data,

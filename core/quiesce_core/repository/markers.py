@@ -341,9 +341,11 @@ def read_member_addresses(objects: ObjectStore, cluster_name: str) -> set[str]:
     """Return the addresses of all nodes that were ever added to a cluster with a single initial member.
 
     Raises:
-        DamagedObject: a marker cannot be read.
+        DamagedObject: there are markers, but none can be read.
     """
-    markers = MarkerStore(objects, MembersMarker, storage.MEMBERS).read_all(cluster_name)
+    store = MarkerStore(objects, MembersMarker, storage.MEMBERS)
+    # An encrypted repository cannot read a marker that was written before its creation.
+    markers = store.read_intact(cluster_name) or store.read_all(cluster_name)
     return {address for marker in markers for address in marker.value.addresses}
 
 

@@ -5,7 +5,7 @@ undone. `membership.apply_change` only computes the resulting membership, so it 
 """
 
 import asyncio
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 
@@ -52,8 +52,13 @@ class ClusterMembers:
         proposals: Proposer,
         leadership: NodeLeadership,
         explain_copy_refusal: Callable[[], str],
+        record_growth: Callable[[str, float], Awaitable[None]],
     ) -> None:
-        """`explain_copy_refusal` returns why this node's store must not be copied, or an empty string."""
+        """`explain_copy_refusal` returns why this node's store must not be copied, or an empty string.
+
+        `record_growth` is called with an address and a timeout before a node is added, and may refuse that.
+        """
+        self._record_growth = record_growth
         self._explain_copy_refusal = explain_copy_refusal
         self._node_id = consensus.node_id
         self._lineage = lineage
@@ -305,6 +310,7 @@ class ClusterMembers:
         membership.apply_change(self._state.membership, change)
         if change.HasField("add"):
             self._check_store_may_be_copied()
+            await self._record_growth(change.add.address, timeout_s / 2)
         raise_on_failure(await self._consensus.propose(Command(change_membership=change), timeout_s=timeout_s))
         kind = str(change.WhichOneof("change"))
         _log.info("members changed", change=kind, of=change.add.node_id or change.promote or change.remove)

@@ -1,8 +1,8 @@
 """Keeps the only initial member of a cluster from creating a second cluster after it has lost its disk.
 
 The nodes that were added later are not in its configuration, so it has nobody to ask (compare bootstrap.py). It relies
-on two other witnesses: running members keep calling its internal port, and a marker in the repository names the members
-even while they are down. See docs/decisions/0017.
+on a marker in the repository, which it writes before the cluster grows. The repository is optional, and may have been
+on the lost disk, so the node also listens for the calls of running members. See docs/decisions/0017.
 """
 
 import asyncio
@@ -10,15 +10,20 @@ import contextlib
 from functools import partial
 
 from quiesce.addresses import to_client_address
-from quiesce.errors import ClusterAlreadyExists, DirectoryLost, QuiesceError, RepositoryMissing
+from quiesce.durations import POLL_S
+from quiesce.errors import ClusterAlreadyExists, DirectoryLost, MembershipChangeRefused, QuiesceError, RepositoryMissing
 from quiesce.text import clock_ms
+from quiesce_core.base.paths import parse_repository_address
 from quiesce_core.base.waiting import retry, subscribe
 from quiesce_node.config import NodeConfig
+from quiesce_node.raft.peer_link import MAX_RECONNECT_PAUSE_S
 from quiesce_node.raft.transport import PeerServer
 from quiesce_node.state import ReplicatedState
 
-# A member repeats a rejected connection within 0.3 s (see `PeerLink`), so each one calls at least twice in this time.
-LISTEN_S = 0.75
+# Each member that can reach this node calls it in this time. The margin is for the TLS handshake.
+LISTEN_S = MAX_RECONNECT_PAUSE_S + POLL_S
+# Version 0.7.0 refuses to create a repository at a location that contains a marker.
+_EARLY_MARKER_LEVEL = 6
 _MAX_MARKER_PAUSE_S = 60.0
 
 
@@ -58,24 +63,53 @@ async def check_no_members_recorded(config: NodeConfig) -> None:
         )
 
 
-async def record_added_members(config: NodeConfig, state: ReplicatedState) -> None:
-    """On the sole initial member, record all other members in the repository. Runs until cancelled.
+async def record_first_member(config: NodeConfig, state: ReplicatedState, address: str, timeout_s: float) -> None:
+    """Write the marker before the cluster grows for the first time. Its sole member is then necessarily the leader.
 
-    This does not hold up `quiesce nodes add`, because membership changes must work while the repository is unreachable.
+    Later changes do not wait, because a node must be replaceable while the repository is unreachable.
+
+    Raises:
+        MembershipChangeRefused: the marker could not be written.
     """
-    if not (len(config.members) == 1 and config.repository and config.cluster_name):
+    membership = state.membership
+    if not _keeps_marker(config) or membership is None or len(membership.nodes) > 1 or membership.removed:
+        return
+    from quiesce_core.repository.storage.waiting import limit_repository_wait, start_in_thread
+
+    write = partial(_write_marker, config, {to_client_address(address)}, may_roll_back=state.level.held)
+    try:
+        async with limit_repository_wait(config.repository, timeout_s):
+            await start_in_thread(write)
+    except QuiesceError as error:
+        detail = (
+            f"node {config.node_id} must first record in its repository that the cluster grows, so that it does not "
+            f"create a second cluster if it loses its disk ({error.message().removesuffix('.')})"
+        )
+        raise MembershipChangeRefused(detail=detail) from error
+
+
+async def record_added_members(config: NodeConfig, state: ReplicatedState) -> None:
+    """Keep the marker's addresses current, also if the cluster grew under version 0.7.0. Runs until cancelled."""
+    if not _keeps_marker(config):
         await asyncio.Event().wait()
     from quiesce_core.repository.storage.waiting import start_in_thread
+
+    def write_marker() -> None:
+        _write_marker(config, addresses, may_roll_back=state.level.level < _EARLY_MARKER_LEVEL)
 
     recorded_addresses = set[str]()
     with subscribe(state.changed) as changes:
         while True:
             while (addresses := _list_other_addresses(config, state)) <= recorded_addresses:
                 await changes.wait()
-            write = partial(_write_marker, config, addresses)
+            write = partial(start_in_thread, write_marker)
             warning = "could not record the cluster's members in the repository"
-            await retry(partial(start_in_thread, write), QuiesceError, max_pause_s=_MAX_MARKER_PAUSE_S, warning=warning)
+            await retry(write, QuiesceError, max_pause_s=_MAX_MARKER_PAUSE_S, warning=warning)
             recorded_addresses |= addresses
+
+
+def _keeps_marker(config: NodeConfig) -> bool:
+    return is_sole_initial_member(config) and bool(config.repository and config.cluster_name)
 
 
 def _list_other_addresses(config: NodeConfig, state: ReplicatedState) -> set[str]:
@@ -88,19 +122,32 @@ def _read_member_addresses(config: NodeConfig) -> set[str]:
     # Imported lazily, because most nodes never open a repository in this process.
     from quiesce_core.repository import open_repository
     from quiesce_core.repository.markers import read_member_addresses
+    from quiesce_core.repository.storage.format_file import open_store
 
     try:
-        repository = open_repository(config.repository)
+        objects = open_repository(config.repository).objects
     except RepositoryMissing:
         # `needs_restore` has already refused a repository that must exist.
-        return set()
-    return read_member_addresses(repository.objects, config.cluster_name)
+        objects = open_store(parse_repository_address(config.repository))
+    return read_member_addresses(objects, config.cluster_name)
 
 
-def _write_marker(config: NodeConfig, addresses: set[str]) -> None:
+def _write_marker(config: NodeConfig, addresses: set[str], *, may_roll_back: bool) -> None:
+    """Write the marker. If the first backup has yet to create the repository, leave the marker at its empty location.
+
+    The node does not create the repository, because only the coordinator knows which locks it needs.
+    """
     from quiesce_core.repository import open_repository
     from quiesce_core.repository.markers import add_member_addresses
+    from quiesce_core.repository.storage.format_file import open_store
+    from quiesce_core.repository.storage.protection import needs_encryption
 
-    # Never create it, because only the coordinator knows its protection, and whether it is just not mounted.
-    repository = open_repository(config.repository)
-    add_member_addresses(repository.objects, config.cluster_name, addresses, clock_ms())
+    try:
+        objects = open_repository(config.repository).objects
+    except RepositoryMissing:
+        location = parse_repository_address(config.repository)
+        if may_roll_back or needs_encryption(location):
+            raise
+        objects = open_store(location)
+        objects.check_initializable()
+    add_member_addresses(objects, config.cluster_name, addresses, clock_ms())

@@ -23,6 +23,8 @@ from quiesce_node.raft.node import APPEND_MESSAGE
 from quiesce_node.raft.options import ConsensusOptions
 from quiesce_node.raft.transport import PeerCall, open_peer_call
 
+# The longest pause between two attempts to connect. It is the same in version 0.7.0.
+MAX_RECONNECT_PAUSE_S = FAST_POLL_S + SLOW_POLL_S
 _log = structlog.get_logger(__name__)
 _BATCH_BYTES = MEBIBYTE
 # A larger message contains log entries, whatever its type.
@@ -155,7 +157,7 @@ class PeerLink:
                     self._on_refused(self.peer_id)
             self._heartbeats.clear()
             self._drop_appends()
-            # A peer that restarts without its data listens only briefly before it creates a cluster (sole_member.py).
+            # A peer that restarts without its data listens only briefly (sole_member.py), so call it several times.
             await backoff.sleep(POLL_S if self._was_rejected else SLOW_POLL_S)
             self.address, self.alternative_address = self.alternative_address, self.address
 

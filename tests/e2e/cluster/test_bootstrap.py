@@ -12,9 +12,14 @@ from dev.harness.cli import quiesce
 from dev.harness.cluster import Cluster
 from dev.harness.daemon import Daemon
 from dev.harness.waiting import until
-from quiesce.errors import ClusterAlreadyExists, DirectoryLost
+from quiesce.errors import (
+    AwaitingReplacement,
+    ClusterAlreadyExists,
+    DirectoryLost,
+    MembershipChangeRefused,
+    QuiesceError,
+)
 from quiesce.v1.node_pb2 import SERVING_STATE_CATCHING_UP
-from quiesce_core.repository import open_repository
 from tests.support.e2e.people import contents, make_database
 
 WAITS = "waiting for all initial members"
@@ -103,25 +108,45 @@ def test_two_nodes_with_lost_directories_do_not_bootstrap_new_cluster(cluster: C
     assert cluster.nodes[1].running
 
 
+def restart_empty(cluster: Cluster, node: int) -> str:
+    """Start a node without its data. Return the cause for which it awaits its replacement, or what it did instead."""
+    wipe(cluster, node)
+    cluster.nodes[node].start()
+
+    def fetch_outcome() -> str:
+        try:
+            return f"created cluster {client.admin.status(cluster.members[node]).cluster_id}"
+        except QuiesceError as error:
+            return error.fields["cause"] if isinstance(error, AwaitingReplacement) else ""
+
+    with cluster.client(timeout_s=2) as client:
+        return until(fetch_outcome, 60, f"node {node} responds")
+
+
 def test_sole_initial_member_does_not_create_a_second_cluster(tmp_path: Path) -> None:
-    repository = tmp_path / "repository"
-    open_repository(str(repository), create=True)
-    cluster = Cluster(tmp_path, size=1, spare=1, node_options={"repository": str(repository)})
+    """The repository does not exist yet, and no other member ever calls."""
+    location = tmp_path / "backups"
+    cluster = Cluster(tmp_path, size=1, spare=1, node_options={"repository": str(location)})
     with cluster, cluster.client() as client:
-        learner = cluster.joiner(2)
-        learner.start()
+        address = cluster.assign_address(2)
         until(lambda: client.admin.members().level.version, 30, "the new cluster has recorded its members")
+        location.mkdir()
+        (location / "unrelated").touch()
+        with pytest.raises(MembershipChangeRefused, match="contains other files"):
+            client.admin.add_node(2, address)
+        shutil.rmtree(location)
+
+        client.admin.add_node(2, address)
+        assert restart_empty(cluster, 1) == ClusterAlreadyExists.name
+
+
+def test_sole_initial_member_without_a_repository_hears_its_members(tmp_path: Path) -> None:
+    with Cluster(tmp_path, size=1, spare=1) as cluster, cluster.client() as client:
+        until(lambda: client.admin.members().level.version, 30, "the new cluster has recorded its members")
+        cluster.joiner(2).start()
         client.admin.add_node(2, cluster.members[2])
         cluster.wait_until_serving()
-        until(lambda: list(repository.glob("members/*.json")), 30, "the marker is written")
-        wipe(cluster, 1)
-        cluster.nodes[1].start()
-        assert cluster.wait_until_lost(1) is DirectoryLost
-
-        learner.kill()
-        wipe(cluster, 1)
-        cluster.nodes[1].start()
-        assert cluster.wait_until_lost(1) is ClusterAlreadyExists
+        assert restart_empty(cluster, 1) == DirectoryLost.name
 
 
 @pytest.mark.long
@@ -132,11 +157,10 @@ def test_sole_initial_member_without_a_repository_is_replaced_twice(tmp_path: Pa
         for node in (2, 3):
             cluster.grow(node, client)
         for node_id in (1, 1001):
-            wipe(cluster, 1)
+            cluster.nodes[1].kill()
             # Let the other nodes reach their longest pause between two connections.
             time.sleep(4)
-            cluster.nodes[1].start()
-            assert cluster.wait_until_lost(1) is DirectoryLost
+            assert restart_empty(cluster, 1) == DirectoryLost.name
             answer = quiesce("nodes", "replace", str(node_id), "--yes", "--cluster", cluster.addresses)
             assert answer.code == 0, answer.error
             cluster.wait_until_serving()

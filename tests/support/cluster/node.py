@@ -140,7 +140,12 @@ class NodeServices(Services):
             identity=NodeIdentity.from_lineage(node_id, lineage, addresses),
             address=addresses[node_id],
             members=ClusterMembers(
-                lineage=lineage, backup_priority=0, nobackup=False, explain_copy_refusal=lambda: "", **shared
+                lineage=lineage,
+                backup_priority=0,
+                nobackup=False,
+                explain_copy_refusal=lambda: "",
+                record_growth=lambda *_: asyncio.sleep(0),
+                **shared,
             ),
             max_lag_entries=10_000,
             data=data,

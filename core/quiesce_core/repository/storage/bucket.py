@@ -45,6 +45,7 @@ from quiesce_core.repository.storage.storage import (
     FORMAT,
     KEYS,
     MAX_LISTED_OBJECTS,
+    MEMBERS,
     NOT_A_REPOSITORY_HINT,
     PACKS,
     SNAPSHOTS,
@@ -352,7 +353,10 @@ class BucketStore:
     def check_initializable(self) -> None:
         """Raise RepositoryUnusable if the prefix contains unrelated objects, or conditional writes do not work."""
         names = (info.name for info in bucket_listing.list_objects(self._connection, "", 1_000))
-        if not all(name == FORMAT or name.startswith(f"{KEYS}/") or _ANY_PROBE_NAME.fullmatch(name) for name in names):
+        early_folders = (f"{KEYS}/", f"{MEMBERS}/")
+        if not all(
+            name == FORMAT or name.startswith(early_folders) or _ANY_PROBE_NAME.fullmatch(name) for name in names
+        ):
             raise RepositoryUnusable(
                 repository=self.location, detail=f"it contains other objects {NOT_A_REPOSITORY_HINT}"
             )

@@ -346,7 +346,7 @@ class DirectoryStore:
             return
         except OSError as error:
             raise self._translate_os_error(error, "reading it") from error
-        unrelated_names = names - _IGNORED_ENTRIES - {FORMAT, KEYS}
+        unrelated_names = names - _IGNORED_ENTRIES - {FORMAT, KEYS, MEMBERS}
         # The files may come from another process that has just created the repository, format file first.
         if unrelated_names and not (self.root / FORMAT).exists():
             detail = f"it contains other files {NOT_A_REPOSITORY_HINT}"
@@ -592,6 +592,7 @@ PROMOTIONS = "promotions"
 # The progress reports of standbys: see standby_reports.py.
 STANDBYS = "standbys"
 # The nodes that were added to a cluster with a single initial member: see `MembersMarker` in markers.py.
+# This folder may be written before the repository is created.
 MEMBERS = "members"
 # Drill records. The folder is named after their purpose: they show whether a snapshot is verified.
 DRILLS = "verified"

@@ -15,6 +15,7 @@ from quiesce.errors import DamagedObject, RepositoryUnusable
 from quiesce_core.base.paths import parse_repository_address
 from quiesce_core.repository import ObjectStore, open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
+from quiesce_core.repository.markers import add_member_addresses, read_member_addresses
 from quiesce_core.repository.storage.format_file import open_store
 from tests.support.repository.fixtures import PROVIDERS
 from tests.support.repository.timeouts import set_store_timeouts
@@ -126,6 +127,11 @@ def test_long_listing_is_complete(any_address: str) -> None:
     with ThreadPoolExecutor(4) as pool:
         assert all(pool.map(lambda name: store.put_if_absent(name, b"x"), names))
     assert sorted(info.name for info in store.list_objects("a")) == names
+
+
+def test_repository_is_created_beside_an_earlier_marker_of_members(any_address: str) -> None:
+    add_member_addresses(connect(any_address), "shop", {"db2:7101"}, now_ms=1)
+    assert read_member_addresses(open_repository(any_address, create=True).objects, "shop") == {"db2:7101"}
 
 
 def test_racing_creators_get_one_repository_and_leave_no_probe(any_address: str) -> None:

@@ -44,6 +44,7 @@ class FakeLeader(ScriptedConsensus):
             proposals=stand_in,
             leadership=self.leadership,
             explain_copy_refusal=lambda: "",
+            record_growth=lambda *_: asyncio.sleep(0),
         )
 
     async def propose(self, command: Command, *, timeout_s: float) -> Outcome:
