@@ -693,22 +693,26 @@ class ListDatabasesRequest(_message.Message):
     ALL_FIELD_NUMBER: _builtins.int
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    STALE_FIELD_NUMBER: _builtins.int
     all: _builtins.bool
     """Include the `system` database, and databases that are being imported."""
     max_response_bytes: _builtins.int
     """The maximum response size in bytes. Defaults to 4 MiB."""
     page_token: _builtins.str
     """To get the next page, pass `next_page_token` from the previous response. Keep the other fields unchanged."""
+    stale: _builtins.bool
+    """List what this node has applied, without asking a leader. The newest changes may be missing."""
     def __init__(
         self,
         *,
         all: _builtins.bool = ...,
         max_response_bytes: _builtins.int = ...,
         page_token: _builtins.str = ...,
+        stale: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["all", b"all", "max_response_bytes", b"max_response_bytes", "page_token", b"page_token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all", b"all", "max_response_bytes", b"max_response_bytes", "page_token", b"page_token", "stale", b"stale"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -133,11 +133,10 @@ class DatabasesService(databases_pb2_grpc.DatabasesServicer, database_recovery_p
         self, request: databases_pb2.ListDatabasesRequest, context: Context
     ) -> databases_pb2.ListDatabasesResponse:
         """List the databases that the caller may see."""
+        consistency = records_pb2.READ_CONSISTENCY_STALE if request.stale else records_pb2.READ_CONSISTENCY_LINEARIZABLE
         async with self._calls.admit_read(context) as timeout_s:
             # The complete list includes `system`. The coordinator needs it even after the cluster was replaced.
-            with await self._reads.open_view(
-                records_pb2.READ_CONSISTENCY_LINEARIZABLE, timeout_s, for_user_data=not request.all
-            ) as view:
+            with await self._reads.open_view(consistency, timeout_s, for_user_data=not request.all) as view:
                 async with self._scheduler.run_inline(view):
                     listed: Iterable[databases_pb2.Database] = view.list_databases()
                     if not request.all:

@@ -49,6 +49,9 @@ def test_nodes_without_directories_acknowledge_nothing_and_keep_the_last_copy(tm
             wait_until_withdrawn(cluster, client, node)
         with pytest.raises(QuiesceError, match="data directory was deleted"):
             contents(impatient)
+        listing = quiesce("databases", "list", "--timeout", "1s", "--cluster", cluster.addresses)
+        assert listing.code == 0, listing.error
+        assert DATABASE in listing.output
         assert rescue(cluster) == set(range(10))
         assert not any(cluster.data(node).exists() for node in cluster.nodes)
 
@@ -115,4 +118,5 @@ def test_only_an_administrator_can_rescue_without_a_quorum(production: Productio
     time.sleep(TOKEN_TRUST_S + 1)
     with production.connect_application() as application, pytest.raises(NoLeader):
         next(application.database(DATABASE).scan(stale=True, timeout=3))
+    assert DATABASE in production.run("databases")
     assert expected in production.run("export", DATABASE, "rescued.json.gz", "--rescue")

@@ -1,18 +1,29 @@
 """quiesce databases: lists, creates, shows and drops the databases of a cluster."""
 
+import contextlib
+
 import click
 
-from quiesce.errors import DatabaseNotImporting
+from quiesce.client import AsyncClient
+from quiesce.client.loop_thread import run_coroutine
+from quiesce.errors import DatabaseNotImporting, NoAnswer, QuiesceError
 from quiesce.limits import LOSS_MIN_RECORDS
 from quiesce.text import format_amount
 from quiesce.v1.databases_pb2 import Database, DatabaseState, SchemaChange
 from quiesce_cli.json_forms import format_enum
+from quiesce_cli.rescue import list_rescuable_databases
 from quiesce_cli.terminal.clients import connect_cluster
 from quiesce_cli.terminal.commands.data.orientdb import diff_export_files
 from quiesce_cli.terminal.commands.data.watch import watch_database
 from quiesce_cli.terminal.completion import complete_databases
 from quiesce_cli.terminal.formatting import format_index_status
-from quiesce_cli.terminal.options import MutatingCommand, add_yes_option, cluster_option
+from quiesce_cli.terminal.options import (
+    MutatingCommand,
+    add_yes_option,
+    cluster_option,
+    find_credentials,
+    get_timeout_s,
+)
 from quiesce_cli.terminal.output import Column, Output, pass_output
 
 
@@ -41,7 +52,7 @@ def list_databases(output: Output, everything: bool, cluster: str) -> None:
 
     $ quiesce databases list --all
     """
-    databases = connect_cluster(cluster).raw.list_databases(all=everything)
+    databases = run_coroutine(_fetch_databases(output, cluster, everything=everything))
     columns: list[Column[Database]] = [
         Column("name"),
         Column("state", lambda database: format_enum(database, "state")),
@@ -51,6 +62,22 @@ def list_databases(output: Output, everything: bool, cluster: str) -> None:
         Column("records", _count_records, right=True),
     ]
     output.print_rows(databases, columns, {"databases": databases})
+
+
+async def _fetch_databases(output: Output, cluster: str, *, everything: bool) -> list[Database]:
+    """Return the databases, even if deleted data directories have stopped the cluster. A rescue needs their names."""
+    credentials = find_credentials(cluster)
+    async with AsyncClient(cluster, timeout=get_timeout_s(), follow_primary=False, **credentials) as client:
+        try:
+            return await client.raw.list_databases(all=everything)
+        except QuiesceError as error:
+            # The client knows the cluster's id if any node has responded.
+            if client.cluster_id and (error.retryable or isinstance(error, NoAnswer)):
+                with contextlib.suppress(QuiesceError):
+                    databases = await list_rescuable_databases(client, output.print_message, everything=everything)
+                    if databases is not None:
+                        return databases
+            raise
 
 
 def _is_readable(database: Database) -> bool:
