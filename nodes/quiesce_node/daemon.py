@@ -658,7 +658,7 @@ class RunningNode:
             get_addresses=lambda: self._consensus.peers.addresses,
             election_timeout_s=self._config.election_timeout / 1000,
         )
-        reads = ViewProvider(self._consensus, self._state)
+        reads = ViewProvider(self._consensus, self._state, proposals.promotion_check)
         scheduler = ReadScheduler(calls, self._read_executor)
         records = RecordsService(
             calls,
@@ -719,7 +719,7 @@ class RunningNode:
 
     async def _read_replication(self) -> Replication:
         # Changes to users would be lost after a promotion too.
-        await self._proposals.promotion_check.wait(ELECTION_WAIT_S)
+        await self._proposals.promotion_check.wait_to_write(ELECTION_WAIT_S)
         replication = self._state.store.state.replication
         if replication.role != CLUSTER_ROLE_PRIMARY:
             # Leave the rejection to the leader, because a follower may not have applied a promotion yet.

@@ -11,6 +11,15 @@ class ReadOnlyCluster(NotApplied, status=Status.FAILED_PRECONDITION):
     )
 
 
+class PromotionCheckPending(NotApplied, status=Status.UNAVAILABLE, scope=Scope.CLUSTER, retryable=True):
+    """All voters of a cluster with a declared standby have restarted. The client retries until its timeout expires."""
+
+    template = (
+        "The cluster has restarted, so writes and linearizable reads wait up to {seconds} s for a coordinator to check "
+        "that no standby was promoted. Make sure that a coordinator is running, and try again."
+    )
+
+
 class SiteIsStandby(NotApplied, status=Status.FAILED_PRECONDITION):
     """The restore could create a second primary."""
 

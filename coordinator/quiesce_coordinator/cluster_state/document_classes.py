@@ -13,6 +13,7 @@ from google.protobuf.message import Message
 
 from quiesce_core.base.unknown_fields.codec import TolerantCodec
 from quiesce_core.base.unknown_fields.messages import decode_message, encode_message
+from quiesce_core.schema.system import format_json_field, parse_json_document
 
 type DocumentFields = Mapping[str, Any]
 
@@ -39,7 +40,7 @@ class DocumentClass[Value](ABC):
 
 
 class JsonDocumentClass[Value](DocumentClass[Value]):
-    """Documents that contain the key, and the whole value as JSON in the field `name.lower()`."""
+    """Documents that contain the key, and the whole value as JSON in one field."""
 
     def __init__(
         self, name: str, codec: TolerantCodec[Value], get_key: Callable[[Value], str], *, key: str = "id"
@@ -47,7 +48,7 @@ class JsonDocumentClass[Value](DocumentClass[Value]):
         super().__init__(name, key)
         self._codec = codec
         self._get_key = get_key
-        self._field = name.lower()
+        self._field = format_json_field(name)
 
     def decode(self, document: DocumentFields) -> Value:
         """Decode the JSON field."""
@@ -59,7 +60,7 @@ class JsonDocumentClass[Value](DocumentClass[Value]):
         return {self.key: self._get_key(value), self._field: msgspec.json.encode(content).decode()}
 
     def _parse_json(self, document: DocumentFields) -> Any:
-        return msgspec.json.decode(str(document[self._field]))
+        return parse_json_document(self.name, document, object)
 
 
 class FlatDocumentClass[Value](DocumentClass[Value]):

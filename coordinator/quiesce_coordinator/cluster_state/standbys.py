@@ -16,7 +16,7 @@ from quiesce_coordinator.cluster_state.documents import CachedDocumentStore, ret
 from quiesce_core.base.unknown_fields.codec import TolerantCodec
 from quiesce_core.base.unknown_fields.shapes import keyed_by
 from quiesce_core.repository.archive.standby_reports import MAX_STANDBYS, StandbyReport
-from quiesce_core.schema.system import STANDBYS
+from quiesce_core.schema.system import STANDBYS, DeclaredStandbys
 from quiesce_core.server.daemon_client import DaemonClient
 
 # How often a standby writes its report, and how often the primary reads the reports.
@@ -44,10 +44,9 @@ class KnownStandby(msgspec.Struct, frozen=True):
         return abs(now_ms - self.seen_ms) > MAX_SILENCE_MS
 
 
-class StandbyRoster(msgspec.Struct, frozen=True):
+class StandbyRoster(DeclaredStandbys, frozen=True):
     """The number of standbys that an operator has declared, and the standbys that have reported."""
 
-    expected: int = 0
     # When `expected` was last increased, or 0 if no standby was ever declared.
     since_ms: int = 0
     # The most recently seen first.

@@ -2,8 +2,8 @@
 
 The promoted standby writes a signed promotion marker to the repositories. The primary polls for markers, and demotes
 itself when it finds a valid one. After a restart of all its voters, a primary with a declared standby holds back
-writes until such a poll. This cannot stop a primary that has no coordinator, or that cannot reach any of these
-repositories.
+writes and linearizable reads until such a poll. This cannot stop a primary that has no coordinator, or that cannot
+reach any of these repositories.
 """
 
 import asyncio
@@ -20,16 +20,25 @@ from quiesce.records.changes import ChangePosition
 from quiesce.rpc.tls import read_file
 from quiesce.v1.changes_pb2 import StandbySource
 from quiesce_coordinator.cluster_state.change_log import fetch_change_log
+from quiesce_coordinator.cluster_state.standbys import StandbyRosterStore
 from quiesce_coordinator.repositories.lineage import LineageDecisions
 from quiesce_coordinator.scheduling.policies import BackupPolicy, find_continuous_policy
 from quiesce_coordinator.scheduling.timetable import RunRetry
-from quiesce_coordinator.upkeep.queue import ARCHIVING_ROLES, UpkeepContext, WorkItem, WorkPostponed, postpone_on_error
+from quiesce_coordinator.upkeep.queue import (
+    ARCHIVING_ROLES,
+    PLAN_INTERVAL_S,
+    UpkeepContext,
+    WorkItem,
+    WorkPostponed,
+    postpone_on_error,
+)
 from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
 from quiesce_core.repository import Repository
 from quiesce_core.repository.archive.archive import list_archived_timelines
 from quiesce_core.repository.archive.promotions import PromotionMarker, PromotionMarkers
 from quiesce_core.server.daemon_certificate import get_process_certificate
 from quiesce_core.server.signed_tokens import is_statement_signed, sign_statement
+from quiesce_core.server.system_cache import share_validation
 from quiesce_core.snapshot.lineage import build_takeover
 from quiesce_core.snapshot.manifest import Takeover
 
@@ -98,6 +107,7 @@ class Fencing:
     def __init__(self, context: UpkeepContext) -> None:
         self._context = context
         self._admin = context.client.admin
+        self._rosters = StandbyRosterStore(context.client)
         # Keyed by repository name.
         self._last_polls: dict[str, _LastPromotionPoll] = {}
         # The marker that fenced this cluster.
@@ -116,7 +126,7 @@ class Fencing:
             WorkKey(WorkKind.FENCE),
             partial(self.check_after_restart, names),
             inputs=names,
-            period_ms=_RESTART_POLL_INTERVAL_MS if names else _POLL_INTERVAL_MS,
+            period_ms=_RESTART_POLL_INTERVAL_MS,
         )
         for name in names:
             key = WorkKey(WorkKind.FENCE, name)
@@ -156,6 +166,10 @@ class Fencing:
             return True
 
         try:
+            # The work queue validates the cache at this interval anyway, so a cluster without a standby gets no call.
+            with share_validation(max_age_s=PLAN_INTERVAL_S):
+                if not (await self._rosters.load_roster()).expected:
+                    return
             check_id = await self._admin.confirm_promotion_check()
             if check_id and all(await asyncio.gather(*map(try_poll, names))):
                 await self._admin.confirm_promotion_check(check_id)

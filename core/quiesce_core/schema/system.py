@@ -1,5 +1,10 @@
 """The `system` database, in which the coordinators store their state. It has one class for each kind of document."""
 
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+
 from quiesce.v1.databases_pb2 import (
     ClassDefinition,
     CreateProperty,
@@ -16,10 +21,26 @@ POLICY_KEY = "name"
 # The class for what the cluster records about each repository, and its key property.
 PROTECTION = "Protection"
 PROTECTION_KEY = "location"
-# The class for the roster of standbys. The nodes read its field `expected`, to decide whether writes must wait.
+# The class for the roster of standbys.
 STANDBYS = "Standbys"
 # A class without documents. A restore creates it only in a staging cluster.
 STAGING = "Staging"
+
+
+class DeclaredStandbys(msgspec.Struct, frozen=True):
+    """The part of the roster of standbys that the nodes read too, to decide whether to wait after a restart."""
+
+    expected: int = 0
+
+
+def format_json_field(class_name: str) -> str:
+    """Return the name of the field that contains the value, in a class whose values are stored as JSON."""
+    return class_name.lower()
+
+
+def parse_json_document[Value](class_name: str, document: Mapping[str, Any], value_type: type[Value]) -> Value:
+    """Return the value of a document that stores it as JSON. Raises KeyError or msgspec.DecodeError."""
+    return msgspec.json.decode(str(document[format_json_field(class_name)]), type=value_type)
 
 
 def build_document_class_changes(name: str, key: str) -> list[SchemaChange]:

@@ -42,6 +42,7 @@ from quiesce_core.server.shares import PRINCIPAL, Principal
 from quiesce_node.api.validation import validate_database_name
 from quiesce_node.raft import Consensus
 from quiesce_node.serving.calls import ClientCalls
+from quiesce_node.serving.promotion_check import PromotionCheck
 from quiesce_node.state import ReplicatedState
 from quiesce_node.state.sessions import check_same_request
 from quiesce_node.store import StoreView
@@ -75,8 +76,9 @@ _ORDINARY_READ_S = 0.0002
 class ViewProvider:
     """Opens views that are recent enough for a read."""
 
-    def __init__(self, consensus: Consensus, state: ReplicatedState) -> None:
+    def __init__(self, consensus: Consensus, state: ReplicatedState, promotion_check: PromotionCheck) -> None:
         self._consensus = consensus
+        self._promotion_check = promotion_check
         # Keep the state, not its store, because a state transfer replaces the store.
         self._state = state
         self._applied = AppliedIndexWaiter(self._get_applied_index)
@@ -99,9 +101,12 @@ class ViewProvider:
             DeadlineExceeded: this node did not apply `min_index` in time.
             ClusterReplaced: the read is linearizable and `for_user_data`, and a successor cluster may have newer
                 writes. Internal state stays readable, because the coordinator still archives and reports status.
+            PromotionCheckPending: for such a read, it is not known yet whether a successor exists.
         """
         deadline = time.monotonic() + timeout_s
         if consistency != records_pb2.READ_CONSISTENCY_STALE:
+            if for_user_data and self._promotion_check.is_holding:
+                await self._promotion_check.wait_to_read(timeout_s)
             await self._consensus.await_read_barrier(timeout_s=timeout_s)
             if for_user_data and (successor_id := self._state.store.state.replication.successor_id):
                 raise ClusterReplaced(successor_id=successor_id)

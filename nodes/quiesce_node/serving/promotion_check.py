@@ -1,7 +1,7 @@
-"""Holds back writes after a restart of the whole cluster, until a coordinator has looked for a promotion marker.
+"""Holds back writes and linearizable reads after a full restart, until a coordinator has looked for a promotion.
 
 An operator may have promoted a standby while the primary was down. Its nodes start faster than its coordinator finds
-the marker, and the writes that they acknowledged in between would never reach the new primary.
+the marker. In between, they would acknowledge writes that never reach the new primary, and answer reads with old data.
 
 Nothing is stored. Each node starts as unchecked, and adopts the state of any voter that is further along, so elections
 and rolling restarts never wait. A voter that runs an earlier version counts as checked. See docs/decisions/0180.
@@ -9,24 +9,24 @@ and rolling restarts never wait. A voter that runs an earlier version counts as 
 
 import asyncio
 import contextlib
-import json
 import secrets
 
+import msgspec
 import structlog
 
 from quiesce.client.raw import unpack_records
-from quiesce.durations import POLL_S, QUICK_TIMEOUT_S, RETRY_SOON_MS
-from quiesce.errors import NodeOverloaded, QuiesceError, UnknownClass, UnknownDatabase
+from quiesce.durations import POLL_S, QUICK_TIMEOUT_S
+from quiesce.errors import PromotionCheckPending, QuiesceError, UnknownClass, UnknownDatabase
 from quiesce.records.decoding import decode_document
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_PRIMARY
 from quiesce_core.base.waiting import subscribe
-from quiesce_core.schema.system import STANDBYS, SYSTEM
+from quiesce_core.schema.system import STANDBYS, SYSTEM, DeclaredStandbys, parse_json_document
 from quiesce_node.raft import Consensus
 from quiesce_node.store.store import Store
 
 # Counted from the first leader. A lost coordinator or repository must not stop the writes for longer.
 MAX_HOLD_S = 30.0
-# A held write is then refused, and its client retries, so that waiting writes cannot use up the node's calls.
+# A held request is then refused, and its client retries, so that waiting requests cannot use up the node's calls.
 _MAX_CALL_WAIT_S = 1.0
 _log = structlog.get_logger("standby")
 
@@ -41,32 +41,42 @@ class PromotionCheck:
         # A check that began before this node started cannot know this id, so it does not count.
         self._check_id = secrets.randbits(63) + 1
         self._released = asyncio.Event()
-        self.holds_writes = True
+        self.is_holding = True
 
     @property
     def is_overdue(self) -> bool:
         """Whether writes proceed without the check."""
-        return self._peers.disk_state.promotion_unchecked and not self.holds_writes
+        return self._peers.disk_state.promotion_unchecked and not self.is_holding
 
-    async def wait(self, timeout_s: float) -> None:
+    async def wait_to_write(self, timeout_s: float) -> None:
         """Wait until writes may proceed.
 
         Raises:
             NotLeader, NoLeader: writes are held, and this node is not the leader.
-            NodeOverloaded: writes are still held.
+            PromotionCheckPending: writes are still held.
         """
-        if not self.holds_writes:
-            return
-        self._consensus.check_can_propose()
+        if self.is_holding:
+            self._consensus.check_can_propose()
+            await self._wait_for_release(timeout_s)
+
+    async def wait_to_read(self, timeout_s: float) -> None:
+        """Wait until linearizable reads may proceed. Only a read barrier that follows this call shows a demotion.
+
+        Raises:
+            NoLeader, DeadlineExceeded, NodeOverloaded: reads are held, and a read barrier has failed.
+            PromotionCheckPending: reads are still held.
+        """
+        if self.is_holding:
+            # Without a quorum, the check is not the obstacle that the caller needs to know about.
+            await self._consensus.await_read_barrier(timeout_s=timeout_s)
+            await self._wait_for_release(timeout_s)
+
+    async def _wait_for_release(self, timeout_s: float) -> None:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(min(timeout_s / 2, _MAX_CALL_WAIT_S)):
                 await self._released.wait()
-        if self.holds_writes:
-            detail = (
-                f"the cluster has restarted, so writes wait up to {MAX_HOLD_S:g} s for a coordinator to check that no "
-                "standby was promoted"
-            )
-            raise NodeOverloaded(node_id=self._consensus.node_id, detail=detail, retry_ms=RETRY_SOON_MS)
+        if self.is_holding:
+            raise PromotionCheckPending(seconds=f"{MAX_HOLD_S:g}")
 
     def confirm(self, check_id: int) -> int:
         """Finish the check with this id. Return the id of the check that is still due, or 0.
@@ -92,7 +102,7 @@ class PromotionCheck:
                 is_overdue = deadline_s is not None and clock() >= deadline_s
                 if not all(report.promotion_unchecked for report in reports) or await self._is_check_needless():
                     self._release(is_checked=True)
-                elif self.holds_writes and (is_overdue or not all(report.holds_writes for report in reports)):
+                elif self.is_holding and (is_overdue or not all(report.holds_writes for report in reports)):
                     _log.error("accepting writes, although no coordinator has checked whether a standby was promoted")
                     self._release(is_checked=False)
                 await changes.wait(POLL_S)
@@ -100,7 +110,7 @@ class PromotionCheck:
         await asyncio.Event().wait()
 
     def _release(self, *, is_checked: bool) -> None:
-        self.holds_writes = False
+        self.is_holding = False
         self._released.set()
         report = self._peers.disk_state
         is_unchecked = report.promotion_unchecked and not is_checked
@@ -128,7 +138,7 @@ def _expects_standby(store: Store) -> bool:
         batches = [packed.wire for cluster in clusters for packed in view.scan_packed(SYSTEM, cluster)]
     documents = (decode_document(record.body) for batch in batches for record in unpack_records(batch))
     try:
-        return any(json.loads(str(document[STANDBYS.lower()]))["expected"] for document in documents)
-    except KeyError, TypeError, ValueError:
+        return any(parse_json_document(STANDBYS, document, DeclaredStandbys).expected for document in documents)
+    except KeyError, msgspec.DecodeError:
         # An unreadable roster must not switch the protection off.
         return True

@@ -182,15 +182,15 @@ class Proposer:
             command: the fields of the `Command` message, for example `drop_database=request`.
 
         Raises:
-            NotLeader, NoLeader, NodeOverloaded, DiskFull: the command was not proposed.
+            NotLeader, NoLeader, NodeOverloaded, DiskFull, PromotionCheckPending: the command was not proposed.
             LevelTooLow: the command was not proposed, because a member may be unable to apply it.
             DeadlineExceeded, OutcomeUnknown: the command may or may not take effect.
             QuiesceError: the state machine rejected the command.
         """
         proposed = self._build_command(**command)
         self._check_level(proposed)
-        if self.promotion_check.holds_writes and changes_user_data(proposed):
-            await self.promotion_check.wait(timeout_s)
+        if self.promotion_check.is_holding and changes_user_data(proposed):
+            await self.promotion_check.wait_to_write(timeout_s)
 
         # Backups and the cluster's own `system` database must keep working on a full disk. The sets below contain
         # command names, which are matched against the keys of `command`.
@@ -240,11 +240,11 @@ class Proposer:
             level: the cluster level that the fields of the writes need.
 
         Raises:
-            NotLeader, NoLeader, NodeOverloaded, DiskFull, LevelTooLow: nothing was proposed.
+            NotLeader, NoLeader, NodeOverloaded, DiskFull, LevelTooLow, PromotionCheckPending: nothing was proposed.
             DeadlineExceeded, OutcomeUnknown: the writes may or may not take effect.
         """
-        if self.promotion_check.holds_writes and not is_control:
-            await self.promotion_check.wait(timeout_s)
+        if self.promotion_check.is_holding and not is_control:
+            await self.promotion_check.wait_to_write(timeout_s)
         header = self._build_command(level=level)
         if level or header.closes_security:
             self._check_level(header)

@@ -95,7 +95,7 @@ class NodeServices(Services):
         # Otherwise the clock starts at 0 if no virtual time passes before the first command.
         clock.observe(clock_ms())
         proposals = self._proposals = build_proposer(consensus, clock, lambda: state.level)
-        reads = ViewProvider(consensus, state)
+        reads = ViewProvider(consensus, state, proposals.promotion_check)
         scheduler = ReadScheduler(calls, _InlineExecutor())
         records = RecordsService(calls, reads, proposals, scheduler, traffic, scan_stall_s=_STALL_S, authorizer=None)
         databases = DatabasesService(calls, reads, proposals, scheduler)

@@ -14,7 +14,7 @@ def build_proposer(consensus: Any, clock: Any, level: Any, **guards: Any) -> Pro
         "apply_seconds": {},
         "admit_command": lambda _size, _may_use_reserve: nullcontext(),
         "compute_work_limit": lambda _user: 0,
-        "promotion_check": SimpleNamespace(holds_writes=False, is_overdue=False, confirm=lambda _check_id: 0),
+        "promotion_check": SimpleNamespace(is_holding=False, is_overdue=False, confirm=lambda _check_id: 0),
     }
     return Proposer(consensus, clock, level, **no_limits | guards)
 

@@ -252,7 +252,7 @@ class RaftBatch(_message.Message):
     promotion_unchecked: _builtins.bool
     """As far as the sender knows, no coordinator has looked for a promotion marker since all voters restarted."""
     holds_writes: _builtins.bool
-    """The sender would hold back writes for that check."""
+    """The sender would hold back writes and linearizable reads for that check."""
     @_builtins.property
     def messages(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Encoded eraftpb.Message of raft-rs."""

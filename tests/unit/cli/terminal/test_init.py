@@ -393,6 +393,14 @@ def test_standby_needs_the_authority_of_its_primary(defect: str, capsys: pytest.
     assert not Path("shop-standby/db9").exists()
 
 
+def test_primary_without_tls_can_have_a_standby(capsys: pytest.CaptureFixture[str]) -> None:
+    lose_site()
+    KIT.write_text(format_kit(replace(read_kit(KIT), authority=None)))
+    assert run([*RECOVER, "--standby", "--host", "db9"]) == 0
+    assert "Stop it before a failover" in read_errors(capsys)
+    assert read_node_config("shop-standby/db9").standby
+
+
 def test_standby_gets_an_authority_of_its_own_only_after_a_confirmation(capsys: pytest.CaptureFixture[str]) -> None:
     lose_site()
     assert run([*RECOVER, "--standby", "--host", "db9"]) == 0

@@ -230,7 +230,7 @@ async def test_token_hashes_are_hidden_and_tokens_are_revoked_by_id(tmp_path: Pa
 async def test_a_session_belongs_to_the_user_who_has_opened_it(tmp_path: Path) -> None:
     replica = Replica(tmp_path)
     nothing = cast("Any", None)
-    reads = ViewProvider(nothing, replica.state)
+    reads = ViewProvider(nothing, replica.state, nothing)
     opened = [
         replica.apply_ok(command(open_session={}, session_owner=owner))[0].open_session.session_id
         for owner in ("ada", "")
@@ -253,7 +253,7 @@ async def test_session_that_is_not_opened_yet_is_refused_after_the_node_has_caug
     # The id of a session opened by the next log entry. The log index is stored above the low 16 bits.
     next_id = replica.apply_ok(opening)[0].open_session.session_id + (1 << 16)
     consensus = mock.Mock(await_read_barrier=mock.AsyncMock(side_effect=lambda **_: replica.apply_ok(opening)))
-    reads = ViewProvider(consensus, replica.state)
+    reads = ViewProvider(consensus, replica.state, mock.Mock())
     CALLER.set(Caller("ada", ALL_RIGHTS))
     with pytest.raises(SessionExpired):
         reads.check_session_owner(WriteRequest(session_id=next_id))

@@ -616,7 +616,7 @@ def _recover_authority(
     Create a new authority if the kit has none, if it lacks the key, or if the authority was rotated or has expired.
 
     Raises:
-        FileUnusable: a standby would get a new authority, so its promotion could not stop the primary's writes.
+        FileUnusable: a standby would get another authority than its primary's, so its promotion could not stop it.
     """
     # Consider all lineages, because the operator has not chosen one yet.
     manifest = max(prepared.manifests, key=lambda manifest: manifest.log_position.time_ms, default=None)
@@ -647,7 +647,12 @@ def _recover_authority(
     else:
         write_authority(kit.authority, authority)
         return read_authority(authority)
-    if standby:
+    is_primary_without_tls = kit.authority is None and not (manifest and manifest.authority_fingerprints)
+    if standby and is_primary_without_tls:
+        prepared.warnings.append(
+            "The primary runs without TLS, so it cannot verify a promotion. Stop it before a failover."
+        )
+    elif standby:
         raise FileUnusable(
             file="The recovery kit",
             detail=f"{defect}, and the primary would not trust a new one. Use a current kit of the primary, which "
