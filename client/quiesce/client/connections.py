@@ -23,7 +23,7 @@ from quiesce.addresses import split_address
 from quiesce.client.batching import BatchedMethod, Batcher
 from quiesce.client.lifecycle import ProcessLocal, process
 from quiesce.client.loop_thread import ClientLoop
-from quiesce.durations import PROBE_TIMEOUT_S
+from quiesce.durations import POLL_S, PROBE_TIMEOUT_S
 from quiesce.errors import (
     ClientClosed,
     DeadlineExceeded,
@@ -62,6 +62,9 @@ NODE_ID_KEY = "quiesce-node-id"
 # An HTTP/2 proxy chooses a server for each call. It hashes on this key to keep related calls together (decision 0230).
 ROUTING_KEY = "quiesce-routing-key"
 _PROBE_ROUND_TRIPS = 4
+# If a stream's response of this size takes this long, the 4 MiB that the stream reads ahead may take seconds.
+_LARGE_RESPONSE_BYTES = 64 << 10
+_SLOW_RESPONSE_S = POLL_S
 _CONNECTING_STATES = (grpc.ChannelConnectivity.IDLE, grpc.ChannelConnectivity.CONNECTING)
 
 
@@ -259,6 +262,11 @@ class ConnectionPool(ProcessLocal):
         for retired in unused:
             await retired.channel.close()
 
+    async def leave_to_download(self, connection: Connection) -> None:
+        """Give later calls a new connection, because their responses would be queued behind a slow download."""
+        if self._by_address.get(connection.address) is connection:
+            await self.reconnect(connection.address, at_once=True)
+
     def find_ready_connection(self, address: str) -> Connection | None:
         """Return the connection to an address, or None if a call would have to wait until it is set up.
 
@@ -425,6 +433,8 @@ class ConnectionPool(ProcessLocal):
                 if response is grpc.aio.EOF:
                     return
                 affinity.responded_s = clocks.monotonic()
+                if affinity.responded_s - read_started_s >= _SLOW_RESPONSE_S and _is_large(response):
+                    await self.leave_to_download(connection)
                 yield cast("Response", response)
                 timeout_s = idle_timeout_s
         finally:
@@ -548,6 +558,11 @@ class ConnectionPool(ProcessLocal):
             asyncio.get_running_loop()
         except RuntimeError:
             loop.run_until_complete(self._disconnect())
+
+
+def _is_large(response: Any) -> bool:
+    size_bytes: int = response.ByteSize() if isinstance(response, Message) else len(response)
+    return size_bytes >= _LARGE_RESPONSE_BYTES
 
 
 _ADDRESSES_HINT = "host:port strings, such as 127.0.0.1:7101"

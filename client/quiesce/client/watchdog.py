@@ -85,7 +85,7 @@ class Watchdog[Status]:
     def __init__(self, connections: ConnectionPool, probe: Probe[Status]) -> None:
         self._connections = connections
         self._probe = probe
-        # Connections that carry only probes. They are opened only while large requests fill the ordinary connections.
+        # Connections that carry only probes. They are opened only if large messages may fill the ordinary ones.
         self._spare_connections: ConnectionPool | None = None
         self._latest_probes: dict[tuple[Connection, ServerAffinity], _SentProbe[Status]] = {}
         # The size of all requests that have been waiting for longer than the probe interval.
@@ -252,14 +252,19 @@ class Watchdog[Status]:
         timeout_s = self._connections.compute_probe_timeout_s(attempt.address) * _compute_patience(attempt.call)
         max_age_s = PROBE_INTERVAL_S * _compute_patience(attempt.call) / 2
         probes = {self._share_probe(attempt.connection, attempt.affinity, attempt.call.timeout_s, max_age_s)}
+        # Nothing shows that a large unary response is arriving, so it looks like a frozen server. A read that has
+        # already left one server therefore asks on a second connection too. The first attempt does not, because a load
+        # balancer may lead that connection to a healthy server.
+        is_repeated_read = attempt.call.abandoned_count > 0 and attempt.call.idempotency is Idempotency.READ_ONLY
+        spare_probes = {self._share_spare_probe(attempt, max_age_s)} if is_repeated_read else set()
         await asyncio.wait(probes, timeout=timeout_s)
+        if not any(probe.done() for probe in probes):
+            probes |= spare_probes
 
         is_congested = self._overdue_bytes >= _CONGESTION_BYTES
         if is_congested and not self._connections.is_closed and not any(probe.done() for probe in probes):
             # The probe may be queued behind our own requests. Another connection has its own queue.
-            self._spare_connections = self._spare_connections or ConnectionPool(self._connections.credentials)
-            spare_connection = self._spare_connections.get_connection(attempt.address)
-            probes.add(self._share_probe(spare_connection, attempt.affinity, attempt.call.timeout_s, max_age_s))
+            probes.add(self._share_spare_probe(attempt, max_age_s))
             congested_timeout_s = min(attempt.call.timeout_s / 3, _MAX_CONGESTED_PROBE_S)
             await asyncio.wait(probes, timeout=congested_timeout_s, return_when=asyncio.FIRST_COMPLETED)
 
@@ -276,8 +281,14 @@ class Watchdog[Status]:
             return ""
         if await _is_receiving_response(attempt):
             # The probe is queued behind that response. If the server freezes now, a keepalive ping ends the attempt.
+            await self._connections.leave_to_download(attempt.connection)
             return ""
         return "timed out, and the server does not answer a health check"
+
+    def _share_spare_probe(self, attempt: _Attempt[Status], max_age_s: float) -> asyncio.Task[Status | QuiesceError]:
+        self._spare_connections = self._spare_connections or ConnectionPool(self._connections.credentials)
+        connection = self._spare_connections.get_connection(attempt.address)
+        return self._share_probe(connection, attempt.affinity, attempt.call.timeout_s, max_age_s)
 
     def _share_probe(
         self, connection: Connection, affinity: ServerAffinity, timeout_s: float, max_age_s: float
