@@ -163,6 +163,24 @@ async def test_child_fails_before_the_cgroup_is_full(monkeypatch: pytest.MonkeyP
         await collect_reports("bytes(1600 << 20)")
 
 
+async def test_largest_child_is_killed_before_several_fill_the_container(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(children, "is_daemon_exposed", lambda: True)
+    code = "memory = b'x' * ({} << 20); parent.report('ready'); next(parent.iter_orders(str))"
+    async with (
+        run_child(CODE, code.format(1), silence_s=None) as small,
+        run_child(CODE, code.format(64), silence_s=10) as large,
+    ):
+        assert [await anext(small), await anext(large)] == ["ready", "ready"]
+        monkeypatch.setattr(
+            "quiesce_core.daemon.child_memory.list_memory_limits",
+            lambda _: [CgroupMemory(limit_bytes=4096 << 20, used_bytes=0 if is_dead(large.pid) else 4000 << 20)],
+        )
+        with pytest.raises(ChildFailed, match="memory limit was nearly reached"):
+            await large.wait()
+        small.send_order("finish")
+        await small.wait()
+
+
 async def test_report_of_another_type_is_refused() -> None:
     with pytest.raises(ChildFailed, match="invalid report"):
         await collect_reports("parent.report(5)")

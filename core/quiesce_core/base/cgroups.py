@@ -59,6 +59,15 @@ def list_memory_limits(process: Path = OWN_PROCESS) -> list[CgroupMemory]:
     return limits
 
 
+def is_killed_as_group(process: Path = OWN_PROCESS) -> bool:
+    """Return whether the OOM killer ends all processes of this process's cgroup together, as in Kubernetes."""
+    for directory in list_cgroup_ancestors(VERSION_2, process):
+        with contextlib.suppress(OSError):
+            if (directory / "memory.oom.group").read_text().strip() == "1":
+                return True
+    return False
+
+
 def _read_memory_counter(directory: Path, name: str) -> int:
     """Return a value from a cgroup's memory.stat, whose lines are `NAME BYTES`, or 0 if it is missing."""
     try:

@@ -1,22 +1,33 @@
 """Keeps a child process that runs out of memory from taking its daemon along.
 
-Children share their daemon's cgroup. If the cgroup reaches its limit, Kubernetes kills all of its processes together,
-so a child's own limit must be reached first. Elsewhere the kernel kills one process, which must be a child.
+Children share their daemon's cgroup. Each has a limit of its own, at which it fails with MemoryError. These limits also
+count reserved memory, so they are generous, and several children together can still fill the cgroup. The kernel then
+kills a child, because children have the highest OOM score. In Kubernetes it would kill the daemon too, so there the
+daemon must act first (`MemoryGuard`).
 """
 
+import asyncio
 import contextlib
+import math
 import resource
 import sys
+import time
 from pathlib import Path
 
+from quiesce.durations import SLOW_POLL_S
 from quiesce.limits import MEBIBYTE
-from quiesce_core.base.cgroups import OWN_PROCESS, count_usable_cores, list_memory_limits
+from quiesce_core.base.cgroups import OWN_PROCESS, count_usable_cores, is_killed_as_group, list_memory_limits
 
 _MAX_OOM_SCORE = 1000
 # A child's limit also counts reserved memory, such as the stacks of its threads, so a lower one would stop small jobs.
 _MIN_BUDGET_BYTES = 1_024 * MEBIBYTE
 # The estimate in docs/limits.md.
 _RESTORE_PROCESS_BYTES = 450 * MEBIBYTE
+# The guard looks more often as the free memory shrinks, assuming that it is used up at this rate, as earlyoom does.
+_MAX_GROWTH_BYTES_PER_S = 4_096 * MEBIBYTE
+_MIN_GUARD_PAUSE_S = 0.02
+# The kernel still frees a killed process's memory for a moment after it has stopped showing it.
+_RELEASE_S = 0.5
 
 
 def compute_child_budget(process: Path = OWN_PROCESS) -> int:
@@ -56,3 +67,61 @@ def raise_own_oom_score() -> None:
     # Raising the score needs no privilege, but some sandboxes do not have the file.
     with contextlib.suppress(OSError):
         (OWN_PROCESS / "oom_score_adj").write_text(str(_MAX_OOM_SCORE))
+
+
+def is_daemon_exposed(process: Path = OWN_PROCESS) -> bool:
+    """Return whether the OOM killer may end this process although a child of it is running.
+
+    Without a group kill, Kubernetes still gives most containers nearly the highest score, so the largest process dies.
+    """
+    try:
+        return is_killed_as_group(process) or int((process / "oom_score_adj").read_text()) > 0
+    except OSError:
+        return False
+
+
+class MemoryGuard:
+    """Chooses the largest child as the victim when less than a sixteenth of the cgroup's memory is free."""
+
+    def __init__(self) -> None:
+        self._pids: set[int] = set()
+        # The latest victim, and when it was last seen with memory.
+        self._victim_pid = 0
+        self._victim_seen_s = -math.inf
+
+    async def wait_until_chosen(self, pid: int) -> None:
+        """Return when the caller must kill this child. Cancel the call when the child has ended."""
+        self._pids.add(pid)
+        try:
+            while (spare_bytes := _compute_spare_bytes()) > 0 or pid != self._choose_victim():
+                # This polls, because a cgroup reports only that its limit was reached, which is too late.
+                await asyncio.sleep(min(max(spare_bytes / _MAX_GROWTH_BYTES_PER_S, _MIN_GUARD_PAUSE_S), SLOW_POLL_S))
+            self._victim_pid = pid
+            self._victim_seen_s = time.monotonic()
+        finally:
+            self._pids.discard(pid)
+
+    def _choose_victim(self) -> int | None:
+        """Return the largest child, or None while the previous victim is still releasing its memory."""
+        now_s = time.monotonic()
+        if now_s >= self._victim_seen_s + _RELEASE_S:
+            return max(self._pids, key=_count_private_pages)
+        if _count_private_pages(self._victim_pid):
+            self._victim_seen_s = now_s
+        return None
+
+
+def _compute_spare_bytes() -> float:
+    limits = list_memory_limits(OWN_PROCESS)
+    return min((memory.limit_bytes * 15 // 16 - memory.used_bytes for memory in limits), default=math.inf)
+
+
+def _count_private_pages(pid: int) -> int:
+    """Return the anonymous resident pages of a process and its descendants, or 0 if it has ended."""
+    process = Path(f"/proc/{pid}")
+    try:
+        _, resident, shared = map(int, (process / "statm").read_text().split()[:3])
+        children = [int(word) for path in process.glob("task/*/children") for word in path.read_text().split()]
+    except OSError:
+        return 0
+    return resident - shared + sum(map(_count_private_pages, children))

@@ -28,7 +28,7 @@ from quiesce.rpc.credentials import INSECURE_VARIABLE
 from quiesce.text import format_duration
 from quiesce_core.base import event_log, failpoints
 from quiesce_core.base.store_timeouts import TEST_VARIABLE
-from quiesce_core.daemon.child_memory import compute_child_budget
+from quiesce_core.daemon.child_memory import MemoryGuard, compute_child_budget, is_daemon_exposed
 from quiesce_core.daemon.child_protocol import (
     ChildCrash,
     ChildDone,
@@ -51,6 +51,7 @@ from quiesce_core.server.daemon_certificate import (
 )
 
 _log = structlog.get_logger("child")
+_memory_guard = MemoryGuard()
 
 # The minimum timeout for the first report. On a busy machine, starting Python may take longer than `silence_s`.
 START_TIMEOUT_S = 120.0
@@ -177,6 +178,8 @@ class Child[Report]:
         self._timeout_s = max(silence_s, START_TIMEOUT_S) if silence_s else silence_s
         self._output = b""
         self._output_reader = asyncio.create_task(self._keep_last_output(process.stderr))
+        self._guard = asyncio.create_task(self._kill_if_memory_runs_out())
+        self._is_out_of_memory = False
 
     def __aiter__(self) -> Self:
         return self
@@ -216,6 +219,7 @@ class Child[Report]:
                 self.send_signal(signal.SIGTERM)
                 await self._wait_for_exit(self._program.grace_s)
         finally:
+            self._guard.cancel()
             self.send_signal(signal.SIGKILL)
             self._orders.close()
             await self._wait_for_exit(_EXIT_TIMEOUT_S)
@@ -251,6 +255,8 @@ class Child[Report]:
                     raise self._log_and_build_failure(f"failed with {origin}", text)
 
         await self._wait_for_exit(_EXIT_TIMEOUT_S)
+        if self._is_out_of_memory:
+            raise self._log_and_build_failure("was killed, because the container's memory limit was nearly reached")
         code = self._process.returncode
         last_line = self._output.decode(errors="replace").strip().rpartition("\n")[2]
         raise self._log_and_build_failure("exited" if code is None else describe_exit_code(code), last_line)
@@ -271,6 +277,12 @@ class Child[Report]:
                     pass
                 await self._process.wait()
                 await asyncio.wait([self._output_reader])
+
+    async def _kill_if_memory_runs_out(self) -> None:
+        if is_daemon_exposed():
+            await _memory_guard.wait_until_chosen(self.pid)
+            self._is_out_of_memory = True
+            self.send_signal(signal.SIGKILL)
 
     async def _keep_last_output(self, stream: asyncio.StreamReader) -> None:
         while chunk := await stream.read(_LINE_BYTES):
