@@ -33,6 +33,14 @@ _NEW_ROADS = (
     "CREATE EDGE Road FROM (SELECT FROM City WHERE name = 'Ulm') TO (SELECT FROM City)",
     "DELETE EDGE Road WHERE in.name = 'Ulm'",
 )
+# What a sole initial member writes when its cluster grows. The site's own cluster has three initial members.
+_WRITE_MEMBERS_MARKER = """
+import sys
+from quiesce_core.repository import markers, open_repository
+repository, key_file, address = sys.argv[1:]
+key = open(key_file).read().split()[0]
+markers.add_member_addresses(open_repository(repository, key=key).objects, "grown", {address}, 0)
+"""
 # Reserved disk space, and RocksDB's diagnostic logs, which describe the machine.
 _OMITTED_FILES = ("ballast", ".ballast", "LOG", "LOG.old.*", "logs")
 
@@ -191,6 +199,10 @@ def write_history(site: Recorder) -> None:
     site.run("snapshots", "delete", deleted_id, "--yes")
     site.run("snapshots", "prune")
     site.run("repository", "check", site.repository, "--read-data=50%", cluster_key)
+    if site.version >= (0, 8):
+        key_file = site.get_host_directory(1) / "repository.key"
+        site.expected["added_members"] = [f"{site.subnet}.8:7101"]
+        site.run_python("-c", _WRITE_MEMBERS_MARKER, site.repository, key_file, *site.expected["added_members"])
 
 
 def record_coordinator_state(site: Recorder) -> None:

@@ -24,6 +24,7 @@ from quiesce.contexts import read_contexts
 from quiesce.errors import FileUnusable, LogInFailed
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.key_files import KeyFile, read_kit
+from quiesce_core.repository.markers import read_member_addresses
 from quiesce_core.repository.repository import Repository
 from quiesce_node.levels import LEVEL
 from tests.compat.upgrade import site_client
@@ -286,13 +287,14 @@ def test_standby_is_not_created_from_a_kit_whose_authority_has_expired(tmp_path:
 @pytest.mark.extended
 @pytest.mark.parametrize("version", VERSIONS)
 def test_repositories_have_no_unreadable_object_and_open_with_each_key(version: str, tmp_path: Path) -> None:
-    site, _ = unpack_site(version, tmp_path)
+    site, expected = unpack_site(version, tmp_path)
     for key_file in (site.kit, site.personal_key, site.get_host_directory(1) / "repository.key"):
         run(site, "repository", "keys", "test", site.repository, key_file)
     for repository in (site.repository, site.offsite):
         run(site, "repository", "check", repository, "--read-data=100%", f"--key-file={site.kit}")
     # Neither the check nor a restore reads the indexes of packs.
     opened = open_with_kit(site)
+    assert read_member_addresses(opened.objects, "grown") == set(expected.get("added_members", ()))
     packs = opened.list_packs()
     assert packs
     for pack, info in packs.items():
