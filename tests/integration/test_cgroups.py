@@ -220,8 +220,12 @@ def test_child_budget_in_version_1(tmp_path: Path, limit: int, budget: int) -> N
     assert child_memory.compute_child_budget(process) == budget
 
 
-@pytest.mark.parametrize(("group", "score", "is_exposed"), [(0, -500, False), (0, 0, False), (1, -997, True), (0, 969, True)])
-def test_daemon_is_exposed_by_a_group_kill_or_a_high_score(tmp_path: Path, group: int, score: int, is_exposed: bool) -> None:
+@pytest.mark.parametrize(
+    ("group", "score", "is_exposed"), [(0, -500, False), (0, 0, False), (1, -997, True), (0, 969, True)]
+)
+def test_daemon_is_exposed_by_a_group_kill_or_a_high_score(
+    tmp_path: Path, group: int, score: int, is_exposed: bool
+) -> None:
     process = describe_version_2_session(tmp_path, "memory", "memory")
     (tmp_path / "v2/user.slice/session.scope/memory.oom.group").write_text(f"{group}\n")
     (process / "oom_score_adj").write_text(f"{score}\n")

@@ -93,7 +93,7 @@ class MemoryGuard:
         """Return when the caller must kill this child. Cancel the call when the child has ended."""
         self._pids.add(pid)
         try:
-            while (spare_bytes := _compute_spare_bytes()) > 0 or pid != self._choose_victim():
+            while (spare_bytes := _compute_spare_bytes()) > 0 or pid != self._choose_victim():  # noqa: ASYNC110
                 # This polls, because a cgroup reports only that its limit was reached, which is too late.
                 await asyncio.sleep(min(max(spare_bytes / _MAX_GROWTH_BYTES_PER_S, _MIN_GUARD_PAUSE_S), SLOW_POLL_S))
             self._victim_pid = pid

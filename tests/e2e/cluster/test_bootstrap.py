@@ -124,29 +124,25 @@ def restart_empty(cluster: Cluster, node: int) -> str:
 
 
 def test_sole_initial_member_does_not_create_a_second_cluster(tmp_path: Path) -> None:
-    """The repository does not exist yet, and no other member ever calls."""
+    """No backup has created the repository yet."""
     location = tmp_path / "backups"
     cluster = Cluster(tmp_path, size=1, spare=1, node_options={"repository": str(location)})
     with cluster, cluster.client() as client:
-        address = cluster.assign_address(2)
+        learner = cluster.joiner(2)
+        learner.start()
         until(lambda: client.admin.members().level.version, 30, "the new cluster has recorded its members")
         location.mkdir()
         (location / "unrelated").touch()
         with pytest.raises(MembershipChangeRefused, match="contains other files"):
-            client.admin.add_node(2, address)
+            client.admin.add_node(2, cluster.members[2])
         shutil.rmtree(location)
 
-        client.admin.add_node(2, address)
-        assert restart_empty(cluster, 1) == ClusterAlreadyExists.name
-
-
-def test_sole_initial_member_without_a_repository_hears_its_members(tmp_path: Path) -> None:
-    with Cluster(tmp_path, size=1, spare=1) as cluster, cluster.client() as client:
-        until(lambda: client.admin.members().level.version, 30, "the new cluster has recorded its members")
-        cluster.joiner(2).start()
         client.admin.add_node(2, cluster.members[2])
+        assert list(location.glob("members/*.json"))
         cluster.wait_until_serving()
         assert restart_empty(cluster, 1) == DirectoryLost.name
+        learner.kill()
+        assert restart_empty(cluster, 1) == ClusterAlreadyExists.name
 
 
 @pytest.mark.long

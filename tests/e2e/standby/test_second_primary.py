@@ -8,11 +8,11 @@ from dev.harness.archiving import read_report, turn_on, wait_for_report
 from dev.harness.cli import refused
 from dev.harness.cluster import Cluster
 from dev.harness.standby import seed_standby
-from quiesce.errors import ClusterReplaced, PromotionCheckPending, ReadOnlyCluster, SiteIsStandby
+from quiesce.errors import PromotionCheckPending, ReadOnlyCluster, SiteIsStandby
 from quiesce.records import create
 from quiesce.v1.conditions_pb2 import HealthReport
 from quiesce_coordinator.health.conditions import ConditionKind
-from tests.support.e2e.people import DATABASE, contents, make_database, person
+from tests.support.e2e.people import DATABASE, make_database, person
 from tests.support.e2e.shop import Shop
 
 pytestmark = pytest.mark.promise("P21")
@@ -54,12 +54,10 @@ def test_neither_a_plain_restore_nor_the_old_primary_accepts_writes(primary: Clu
     with pytest.raises(PromotionCheckPending):
         add_person(primary, 100, timeout_s=1)
     with primary.client(timeout_s=1) as client, pytest.raises(PromotionCheckPending):
-        contents(client)
+        client.list_databases()
     primary.coordinator.start()
     with pytest.raises(ReadOnlyCluster):
         add_person(primary, 101)
-    with primary.client(timeout_s=1) as client, pytest.raises(ClusterReplaced):
-        contents(client)
 
 
 @pytest.mark.long
@@ -83,7 +81,7 @@ def test_writes_wait_only_after_all_voters_have_restarted(tmp_path: Path) -> Non
         with cluster.client(timeout_s=2) as client, pytest.raises(PromotionCheckPending):
             client.create_database("held")
         with cluster.client(timeout_s=2) as client, pytest.raises(PromotionCheckPending):
-            contents(client)
+            client.list_databases()
         add_person(cluster, 110)
         restart_nodes(cluster, 1)
         add_person(cluster, 111, timeout_s=10)

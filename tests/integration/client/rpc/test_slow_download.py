@@ -1,6 +1,7 @@
 """A client receives large responses through a tunnel that queues them."""
 
 import contextlib
+import math
 import socket
 from collections.abc import AsyncIterator
 
@@ -94,6 +95,8 @@ async def test_call_overtakes_a_download(address: str, calls: CallDispatcher, li
         attempts = calls.new_retry_state("the write", Idempotency.NOT_IDEMPOTENT, None)
         assert await calls.watchdog.call(address, attempts, select_unary, BytesValue(value=b"1")) == b"\0"
         assert line.downlink.total_bytes < 2 * MEBIBYTE
+        line.bytes_per_s = math.inf
+        assert len([message async for message in messages]) == 19
 
 
 @pytest.mark.long
