@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Iterable, Sequence
+from collections.abc import AsyncGenerator, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from quiesce import clocks
@@ -17,8 +17,10 @@ from quiesce.client.results import GetResult, WriteResult
 from quiesce.client.writes import check_operations
 from quiesce.errors import (
     UNCERTAIN_WRITE,
+    ClusterReplaced,
     DatabaseImporting,
     InvalidRequest,
+    ReadOnlyCluster,
     ReadTooLarge,
     StatementNotSupported,
     UnfitValue,
@@ -81,7 +83,7 @@ class ValueRules:
         deadline_s = clocks.monotonic() + timeout_s
         known = self._get_known()
         current_digest = None
-        with note_interrupt(UNCERTAIN_WRITE):
+        with note_interrupt(UNCERTAIN_WRITE), _refuse_write_if_replaced():
             try:
                 completed = await self._complete(operations, known, deadline_s)
                 remaining_s = timeout_s if completed is operations else _compute_remaining_s(deadline_s)
@@ -190,6 +192,15 @@ class ValueRules:
             async with asyncio.timeout(timeout_s):
                 return await load_in_task((raw, self.name, digest, stale), get_or_fetch)
         raise attempts.build_timeout_error()
+
+
+@contextlib.contextmanager
+def _refuse_write_if_replaced() -> Iterator[None]:
+    """Give a write its documented error if a replaced primary refuses one of the reads that complete it."""
+    try:
+        yield
+    except ClusterReplaced as error:
+        raise ReadOnlyCluster(role=f"replaced by cluster {error.fields['successor_id']}") from error
 
 
 def _compute_remaining_s(deadline_s: float) -> float:
