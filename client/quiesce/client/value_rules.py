@@ -200,7 +200,8 @@ def _refuse_write_if_replaced() -> Iterator[None]:
     try:
         yield
     except ClusterReplaced as error:
-        raise ReadOnlyCluster(role=f"replaced by cluster {error.fields['successor_id']}") from error
+        role = f"demoted, and the primary is now cluster {error.fields['successor_id']}"
+        raise ReadOnlyCluster(role=role) from error
 
 
 def _compute_remaining_s(deadline_s: float) -> float:

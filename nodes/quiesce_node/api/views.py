@@ -42,7 +42,7 @@ from quiesce_core.server.shares import PRINCIPAL, Principal
 from quiesce_node.api.validation import validate_database_name
 from quiesce_node.raft import Consensus
 from quiesce_node.serving.calls import ClientCalls
-from quiesce_node.serving.promotion_check import PromotionCheck
+from quiesce_node.serving.promotion_check import PromotionCheck, build_pending_error
 from quiesce_node.state import ReplicatedState
 from quiesce_node.state.sessions import check_same_request
 from quiesce_node.store import StoreView
@@ -144,6 +144,9 @@ class ViewProvider:
         """Check that a client has completed a write with the current schema. Raises ValueRulesChanged otherwise."""
         schema = self._state.store.state.databases.get(request.database)
         if schema is not None and not schema.importing and schema.value_rules_digest != request.value_rules_digest:
+            if self._promotion_check.is_holding and schema.name != SYSTEM:
+                # The client could not read the schema now, and would only report a timeout.
+                raise build_pending_error()
             raise ValueRulesChanged(database=schema.name, digest=schema.value_rules_digest.hex())
 
     def find_stored_outcome(self, request: records_pb2.WriteRequest) -> Outcome | None:

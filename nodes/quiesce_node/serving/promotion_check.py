@@ -76,7 +76,7 @@ class PromotionCheck:
             async with asyncio.timeout(min(timeout_s / 2, _MAX_CALL_WAIT_S)):
                 await self._released.wait()
         if self.is_holding:
-            raise PromotionCheckPending(seconds=f"{MAX_HOLD_S:g}")
+            raise build_pending_error()
 
     def confirm(self, check_id: int) -> int:
         """Finish the check with this id. Return the id of the check that is still due, or 0.
@@ -126,6 +126,11 @@ class PromotionCheck:
             return self._store.state.replication.role != CLUSTER_ROLE_PRIMARY or not _expects_standby(self._store)
         except QuiesceError:
             return False
+
+
+def build_pending_error() -> PromotionCheckPending:
+    """Return the error for a request that is held back."""
+    return PromotionCheckPending(seconds=f"{MAX_HOLD_S:g}")
 
 
 def _expects_standby(store: Store) -> bool:
