@@ -309,10 +309,10 @@ def select_clusters_to_scan(
                 filled_clusters.intersection(view.list_class_clusters(request.database, request.class_name))
             )
             # Refuse a superclass of a security class before any records are sent.
-            view.closed.check_clusters(clusters)
+            view.closed_classes.check_clusters(clusters)
             return clusters
         case _:
-            return sorted(filled_clusters - view.closed.clusters.keys())
+            return sorted(filled_clusters - view.closed_classes.clusters.keys())
 
 
 def generate_scan_responses(

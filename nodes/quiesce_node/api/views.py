@@ -363,7 +363,7 @@ class OpenViews:
 
 def authorize_view(view: StoreView, database: str) -> None:
     """Limit a view to what the current caller may read in a database. Raises UnknownDatabase."""
-    view.closed = select_closed(view.get_schema(database).security)
+    view.closed_classes = select_closed(view.get_schema(database).security)
 
 
 def _authorize_or_close(view: StoreView, database: str) -> StoreView:

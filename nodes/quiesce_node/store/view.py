@@ -75,7 +75,7 @@ class StoreView:
     at a time.
 
     Attributes:
-        closed: the security classes that the reader may not use, in the database that it reads. Reading their records
+        closed_classes: the security classes of the database that the reader may not use. Reading their records
             or their own indexes raises SecurityClassClosed. The index of a superclass skips them.
     """
 
@@ -97,7 +97,7 @@ class StoreView:
         # The earliest monotonic time at which the thread could reach its CPU time deadline.
         self._earliest_deadline_s = math.inf
         self._is_cancelled = False
-        self.closed = NOTHING_CLOSED
+        self.closed_classes = NOTHING_CLOSED
 
     def __enter__(self) -> StoreView:
         return self
@@ -210,7 +210,7 @@ class StoreView:
 
     def get_database(self, name: str) -> Database:
         """Return a database with the counters of its record clusters."""
-        return self.closed.close_definition(self._build_database_with_counters(self.get_schema(name)))
+        return self.closed_classes.close_definition(self._build_database_with_counters(self.get_schema(name)))
 
     def get_schema(self, name: str) -> CompiledSchema:
         """Return a database's compiled schema. Do not modify it."""
@@ -226,7 +226,7 @@ class StoreView:
             UnknownClass: there is no class with that name.
         """
         schema = self._get_readable_schema(database)
-        self.closed.check_class(class_name)
+        self.closed_classes.check_class(class_name)
         return schema.list_cluster_ids(schema.get_class(class_name).name)
 
     # --- records
@@ -244,7 +244,7 @@ class StoreView:
 
         def find_key_prefix(cluster: int) -> bytes | None:
             """Return the record cluster's key prefix, or None to have its records reported as missing."""
-            self.closed.check_cluster(cluster)
+            self.closed_classes.check_cluster(cluster)
             is_readable = cluster <= MAX_CLUSTER_ID and not schema.is_cluster_importing(cluster)
             return keys.CLUSTER.pack(schema.id, cluster) if is_readable else None
 
@@ -276,7 +276,7 @@ class StoreView:
         schema = self._get_readable_schema(database)
         if schema.get_cluster(cluster).importing:
             raise UnknownRecordCluster(cluster=cluster, database=database)
-        self.closed.check_cluster(cluster)
+        self.closed_classes.check_cluster(cluster)
         begin, end = keys.get_cluster_range(schema.id, cluster)
         if after is not None:
             begin = keys.RECORD.pack(schema.id, cluster, min(after, MAX_POSITION) + 1)
@@ -327,7 +327,7 @@ class StoreView:
                 )
             else:
                 rids = self._read_stored_rids(plan.unique, key)
-            return self._skip_closed(rids, itemgetter(0)) if self.closed.clusters else rids
+            return self._skip_closed(rids, itemgetter(0)) if self.closed_classes.clusters else rids
 
         matches: list[LookupMatch] = []
         has_any_record = False
@@ -481,13 +481,13 @@ class StoreView:
 
     def _plan_index(self, schema: CompiledSchema, index_name: str) -> IndexPlan:
         """Return the plan of an index that the reader may query."""
-        return plan_index(schema.id, schema.get_queryable_index(index_name, self.closed))
+        return plan_index(schema.id, schema.get_queryable_index(index_name, self.closed_classes))
 
     def _skip_closed[Item](
         self, items: Iterator[Item], get_cluster: Callable[[Item], int], *, has_time_limit: bool = True
     ) -> Iterator[Item]:
         """Drop the index entries of closed records. Raises ReadTooCostly, because a page cannot end at such a key."""
-        closed_clusters = self.closed.clusters
+        closed_clusters = self.closed_classes.clusters
 
         def skip() -> Iterator[Item]:
             for count, item in enumerate(items, 1):

@@ -120,7 +120,7 @@ def test_other_classes_stay_usable(cluster: InProcessCluster, client: Client, sh
     ranges = [IndexRange(begin=b"", end=b"\xff")]
     request = ReadRangesRequest(database="shop", index_name="V.tag", ranges=ranges, descending=True, limit=1)
     with cluster.open_store() as view:
-        view.closed = view.get_schema("shop").security
+        view.closed_classes = view.get_schema("shop").security
         page = view.read_ranges(request, 1 << 20)
     assert ([entry.id.cluster for entry in page.entries], page.continue_after) == ([NOTE.cluster], b"")
 

@@ -30,6 +30,7 @@ from quiesce.v1 import databases_pb2, node_pb2, node_pb2_grpc, records_pb2, reco
 from quiesce_coordinator.health.rules import find_conditions
 from quiesce_coordinator.health.state import fetch_node_state
 from quiesce_core.repository import open_repository
+from quiesce_core.schema.security import NOTHING_CLOSED
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import OWN_WORK, PRINCIPAL, AdmissionController, CallerClass, Principal
 from quiesce_node.api.databases import strip_definition_if_too_large
@@ -183,6 +184,7 @@ class FakeView:
     """A fake view. `clusters` maps each record cluster id to the body sizes of its records."""
 
     index = 42
+    closed_classes = NOTHING_CLOSED
 
     def __init__(self, clusters):
         self.clusters = clusters
