@@ -4,6 +4,7 @@ The client does this rather than the nodes, because a default such as `uuid()` i
 replicas must not depend on a time zone database.
 """
 
+import math
 import re
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
@@ -17,7 +18,7 @@ from quiesce.records.dates import list_midnights
 from quiesce.records.editing import BodyEditor
 from quiesce.records.schema import Schema
 from quiesce.records.screening import BodyPlan, IncompleteOperations
-from quiesce.sql.expressions.conversion import to_hashable
+from quiesce.sql.expressions.conversion import INTEGER_TYPES, is_collection, is_number, to_hashable
 from quiesce.sql.expressions.evaluation import EvaluationContext
 from quiesce.sql.expressions.link_cache import LinkCache, find_no_records
 from quiesce.sql.rows import SizeMeter
@@ -27,6 +28,15 @@ from quiesce.v1.records_pb2 import Operation, Update
 
 _INTEGER = re.compile(rb"-?[0-9]{1,19}")
 _decode_key = msgspec.json.Decoder(list[msgspec.Raw]).decode
+
+
+def _is_lossy(type_name: str, value: Any) -> bool:
+    """Return whether SQL's conversion would lose a part of a value. Such a value is left for the node to refuse."""
+    if not is_number(value):
+        return isinstance(value, dict) or is_collection(value)
+    if type_name == "BOOLEAN":
+        return value not in (0, 1)
+    return type_name in INTEGER_TYPES and math.isfinite(value) and value != int(value)
 
 
 class _WaitingUpdate(NamedTuple):
@@ -56,7 +66,7 @@ class WriteCompletion:
         self._schema = schema
         meter = SizeMeter()
         self._context = EvaluationContext(LinkCache(find_no_records, meter), meter, schema)
-        self._converter = PropertyConverter(self._context)
+        self._converter = PropertyConverter(self._context, _is_lossy)
         self._operations = list(operations)
         self._waiting_updates: dict[int, _WaitingUpdate] = {}
 
@@ -153,7 +163,7 @@ class WriteCompletion:
             return True
 
         def is_stored_scalar(type_name: str, scalar: Any) -> bool:
-            return (type_name, to_hashable(scalar)) in stored_scalars
+            return (type_name, to_hashable(scalar)) in stored_scalars or _is_lossy(type_name, scalar)
 
         with suppress(UnfitValue, StatementNotSupported):
             PropertyConverter(self._context, note_scalar).convert_field(owner, name, stored_value)

@@ -174,6 +174,16 @@ def test_update_converts_new_values_as_sql_does(site: Site) -> None:
 
 
 @pytest.mark.parametrize("zone", ["UTC"])
+def test_python_refuses_a_value_that_its_conversion_would_change(site: Site) -> None:
+    database = site.database
+    [event] = database.write([create({"day": DAY}, class_name="Event")])
+    for fields in ({"guests": 36.9}, {"guests": "36.9"}, {"visits": Decimal("0.5")}, {"open": 2}, {"code": {"a": 1}}):
+        for operation in (create(fields, class_name="Event"), update(event.rid, {"@class": "Event", **fields})):
+            with pytest.raises((errors.ConstraintViolated, errors.UnfitValue), match=next(iter(fields))):
+                database.write([operation])
+
+
+@pytest.mark.parametrize("zone", ["UTC"])
 def test_record_is_converted_even_if_it_resembles_an_earlier_one(site: Site) -> None:
     site.sql.run("CREATE CLASS Item", "CREATE PROPERTY Item.size DOUBLE", "CREATE PROPERTY Item.name STRING")
     values = [(1.5, "a"), (1.5, 1), (2, "a"), (Float(2), "a"), (None, True)] * 2
