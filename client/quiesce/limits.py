@@ -108,6 +108,9 @@ UPLOAD_S = 3_600
 USERS = 1_000
 TOKENS = 100
 USER_DATABASES = 100
+# Earlier ids that a recovered database and a user's grant remember. Backups from before that many recoveries are
+# readable only for users with access to all databases. Changing this limit requires a new cluster level.
+DATABASE_IDS = 1_000
 # Size of the token that a daemon signs, and the certificates of intermediate authorities in it.
 DAEMON_TOKEN_BYTES = 14 << 10
 DAEMON_TOKEN_INTERMEDIATES = 8

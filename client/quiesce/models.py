@@ -372,6 +372,27 @@ class CreateBackupRequest(Model[backup_job_pb2.CreateBackupRequest], message=bac
     request_id: str
 
 
+class DatabaseGrant(Model[users_pb2.DatabaseGrant], message=users_pb2.DatabaseGrant):
+    """A user's access to one database and its backups. A later database with the same name is not included.
+
+    Attributes:
+        database: ``str``.
+        database_ids: ``list[int]``. Each `Database.id` that the database has had. A recovery gives it a new one.
+        pending: ``bool``. The grant will apply to the next database that is created with this name.
+        suspended: ``bool``. The database was dropped or replaced by another one. Its backups stay readable, and
+            recovering it under this name revives the grant.
+        name_reused: ``bool``. The grant is suspended, and another database has the name.
+        may_recreate: ``bool``. The user has dropped the database, and gets access to a new one by creating it.
+    """
+
+    database: str
+    database_ids: list[int]
+    pending: bool
+    suspended: bool
+    name_reused: bool
+    may_recreate: bool
+
+
 class DiskLatency(Model[node_pb2.DiskLatency], message=node_pb2.DiskLatency):
     """How fast a node writes its Raft log.
 
@@ -1432,6 +1453,10 @@ class Recovery(Model[recovery_job_pb2.Recovery], message=recovery_job_pb2.Recove
             `version_floor`.
         closes_security: ``bool``. Set for a partial recovery or an undo whose user lacks RIGHT_SECURITY. It fails if it
             would read or change OrientDB's security classes.
+        grant: ``DatabaseGrant | None``. The requester's grant for `request.database`, which must include the database
+            in the backup. Unset if the requester may use any database with that name.
+        source_database_id: ``int``. The `Database.id` of the database in the backup. 0 if the backup is not open yet,
+            or belongs to another cluster.
     """
 
     request: RecoverRequest | None
@@ -1441,6 +1466,8 @@ class Recovery(Model[recovery_job_pb2.Recovery], message=recovery_job_pb2.Recove
     version_floor: int
     start_index: int
     closes_security: bool
+    grant: DatabaseGrant | None
+    source_database_id: int
 
 
 class RecoveryProgress(Model[recovery_job_pb2.RecoveryProgress], message=recovery_job_pb2.RecoveryProgress):
@@ -2426,11 +2453,14 @@ class User(Model[users_pb2.User], message=users_pb2.User):
         name: ``str``.
         roles: ``list[Literal['unspecified', 'reader', 'writer', 'developer', 'monitor', 'backup', 'operator', 'admin',
             'purger', 'auditor']]``.
-        databases: ``list[str]``. The databases that the user can access. If empty, all databases.
+        databases: ``list[str]``. The databases that the user was given, including suspended grants. If empty, all
+            databases.
         locked: ``bool``. If true, the user cannot log in, and existing tokens are rejected.
         created: ``datetime | None``.
         tokens: ``list[TokenInfo]``.
         has_password: ``bool``. Whether the user has a password. Set only in responses.
+        grants: ``list[DatabaseGrant]``. What each name in `databases` stands for, sorted by name. Ignored in requests.
+            Below cluster level 6, a name may have no grant, and then stands for every database with that name.
     """
 
     name: str
@@ -2440,6 +2470,7 @@ class User(Model[users_pb2.User], message=users_pb2.User):
     created: datetime | None
     tokens: list[TokenInfo]
     has_password: bool
+    grants: list[DatabaseGrant]
 
 
 class VerifyProgress(Model[snapshots_pb2.VerifyProgress], message=snapshots_pb2.VerifyProgress):

@@ -15,6 +15,7 @@ from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce.v1.records_pb2 import WriteRequest
 from quiesce_core.base.leases import LEARNER_BACKUP_LEVEL
 from quiesce_core.recovery.undo_ids import UNDO_LEVEL
+from quiesce_core.schema.grants import GRANT_LEVEL
 
 # The highest level that this version supports. Raise it together with the first command, field or rule that needs it.
 LEVEL = 6
@@ -52,7 +53,8 @@ def get_required_level(command: Command) -> int:
     type_level = _COMMAND_LEVELS.get(command.WhichOneof("command") or "", 0)
     field_level = _KEEPS_ADMINISTRATOR_LEVEL if command.change_account.keeps_administrator else 0
     security_level = _SECURITY_CLASSES_LEVEL if command.closes_security else 0
-    return max(command.level, command.raise_level.level, security_level, type_level, field_level)
+    identity_level = GRANT_LEVEL if command.publish_recovered.source_former_ids else 0
+    return max(command.level, command.raise_level.level, security_level, identity_level, type_level, field_level)
 
 
 def can_keep_administrator(cluster_level: ClusterLevel) -> bool:
@@ -73,6 +75,11 @@ def has_strict_values(cluster_level: ClusterLevel) -> bool:
 def guards_security_classes(cluster_level: ClusterLevel) -> bool:
     """Return whether all members can apply `Command.closes_security`, and set `Change.security_clusters`."""
     return cluster_level.level >= _SECURITY_CLASSES_LEVEL
+
+
+def binds_grants(cluster_level: ClusterLevel) -> bool:
+    """Return whether all members suspend grants at a drop, and keep the identity of a database in a recovery."""
+    return cluster_level.level >= GRANT_LEVEL
 
 
 def get_write_level(request: WriteRequest) -> int:

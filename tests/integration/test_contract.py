@@ -19,6 +19,7 @@ from quiesce.indexing import MAX_KEY_BYTES
 from quiesce.limits import (
     ASSERTIONS,
     BATCH_OPERATIONS,
+    DATABASE_IDS,
     REQUEST_BYTES,
     REQUEST_BYTES_BY_METHOD,
     REQUEST_RATE_S,
@@ -64,9 +65,11 @@ LIMITS = {
     "Database.classes": 0,  # These are left out of the answer to `Databases.Create` if they are too large.
     "Database.clusters": 0,
     "Database.closed_clusters": 0,
+    "Database.former_ids": DATABASE_IDS,
     "Database.indexes": 0,
     "Database.preserved": 0,
     "Database.version_floors": 0,
+    "DatabaseGrant.database_ids": 2 * DATABASE_IDS,  # Its own, and those of the database.
     "DemoteResponse.warnings": 50,
     "DrillReport.parts": 10,
     "ExportResponse.data": CHUNK_BYTES,
@@ -133,6 +136,7 @@ LIMITS = {
     "UnpinSnapshotResponse.accepted_losses": MAX_LISTED_PINS,
     "UnpinSnapshotResponse.reasons": MAX_LISTED_PINS,
     "User.databases": USER_DATABASES,
+    "User.grants": USER_DATABASES,
     "User.roles": len(ROLE_RIGHTS),
     "User.tokens": TOKENS,
     "VoteDelay.awaited_node_ids": NODES,

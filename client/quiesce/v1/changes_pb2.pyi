@@ -165,7 +165,8 @@ class Change(_message.Message):
     audit log are not recorded.
 
     A command that replaces a database produces two changes at the same position: first for the old database, then for
-    the new one. They are always sent and stored together.
+    the new one. Changes to the accounts that had access to the old database follow. They are always sent and stored
+    together.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

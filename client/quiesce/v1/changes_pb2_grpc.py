@@ -59,6 +59,7 @@ class ChangesServicer(object):
         and later changes have a different `database_id`. If all changes have been sent and no database has that name,
         the stream fails with UNKNOWN_DATABASE. Hidden changes, hidden record clusters, `key_owners` and `allocation` are
         omitted. So are the records of OrientDB's security classes, unless the caller has RIGHT_SECURITY.
+        A caller with a grant gets only the changes of the database that the grant includes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -45,6 +45,7 @@ class ChangesStub:
     and later changes have a different `database_id`. If all changes have been sent and no database has that name,
     the stream fails with UNKNOWN_DATABASE. Hidden changes, hidden record clusters, `key_owners` and `allocation` are
     omitted. So are the records of OrientDB's security classes, unless the caller has RIGHT_SECURITY.
+    A caller with a grant gets only the changes of the database that the grant includes.
     """
 
 @_typing.type_check_only
@@ -64,6 +65,7 @@ class ChangesAsyncStub(ChangesStub):
     and later changes have a different `database_id`. If all changes have been sent and no database has that name,
     the stream fails with UNKNOWN_DATABASE. Hidden changes, hidden record clusters, `key_owners` and `allocation` are
     omitted. So are the records of OrientDB's security classes, unless the caller has RIGHT_SECURITY.
+    A caller with a grant gets only the changes of the database that the grant includes.
     """
 
 class ChangesServicer(metaclass=_abc_1.ABCMeta):
@@ -86,6 +88,7 @@ class ChangesServicer(metaclass=_abc_1.ABCMeta):
         and later changes have a different `database_id`. If all changes have been sent and no database has that name,
         the stream fails with UNKNOWN_DATABASE. Hidden changes, hidden record clusters, `key_owners` and `allocation` are
         omitted. So are the records of OrientDB's security classes, unless the caller has RIGHT_SECURITY.
+        A caller with a grant gets only the changes of the database that the grant includes.
         """
 
 def add_ChangesServicer_to_server(servicer: ChangesServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -103,6 +103,8 @@ class Database(_message.Message):
     PRESERVED_FIELD_NUMBER: _builtins.int
     ALLOCATION_FIELD_NUMBER: _builtins.int
     VERSION_FLOORS_FIELD_NUMBER: _builtins.int
+    FORMER_IDS_FIELD_NUMBER: _builtins.int
+    COPY_OF_FIELD_NUMBER: _builtins.int
     CLOSED_CLUSTERS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     id: _builtins.int
@@ -112,6 +114,8 @@ class Database(_message.Message):
     """The log index at which this definition last changed."""
     request_id: _builtins.str
     """The id of the request that created the database, if it had one."""
+    copy_of: _builtins.int
+    """If this database was recovered under a new name: the first id of its source."""
     @_builtins.property
     def clusters(self) -> _containers.RepeatedCompositeFieldContainer[Global___RecordCluster]: ...
     @_builtins.property
@@ -129,6 +133,10 @@ class Database(_message.Message):
     @_builtins.property
     def version_floors(self) -> _containers.MessageMap[_builtins.int, Global___VersionFloor]:
         """Keyed by record cluster id. Set only by a failover."""
+
+    @_builtins.property
+    def former_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The ids that this database had before it was recovered or replaced by an import. Users' grants follow them."""
 
     @_builtins.property
     def closed_clusters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -151,11 +159,13 @@ class Database(_message.Message):
         preserved: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
         allocation: Global___IdAllocation | None = ...,
         version_floors: _abc.Mapping[_builtins.int, Global___VersionFloor] | None = ...,
+        former_ids: _abc.Iterable[_builtins.int] | None = ...,
+        copy_of: _builtins.int = ...,
         closed_clusters: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["allocation", b"allocation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation", b"allocation", "changed_at", b"changed_at", "classes", b"classes", "closed_clusters", b"closed_clusters", "clusters", b"clusters", "id", b"id", "indexes", b"indexes", "name", b"name", "preserved", b"preserved", "request_id", b"request_id", "state", b"state", "version_floors", b"version_floors"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation", b"allocation", "changed_at", b"changed_at", "classes", b"classes", "closed_clusters", b"closed_clusters", "clusters", b"clusters", "copy_of", b"copy_of", "former_ids", b"former_ids", "id", b"id", "indexes", b"indexes", "name", b"name", "preserved", b"preserved", "request_id", b"request_id", "state", b"state", "version_floors", b"version_floors"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

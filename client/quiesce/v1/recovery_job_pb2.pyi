@@ -12,6 +12,7 @@ from quiesce.v1 import changes_pb2 as _changes_pb2
 from quiesce.v1 import history_pb2 as _history_pb2
 from quiesce.v1 import records_pb2 as _records_pb2
 from quiesce.v1 import recovery_target_pb2 as _recovery_target_pb2
+from quiesce.v1 import users_pb2 as _users_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -434,6 +435,8 @@ class Recovery(_message.Message):
     VERSION_FLOOR_FIELD_NUMBER: _builtins.int
     START_INDEX_FIELD_NUMBER: _builtins.int
     CLOSES_SECURITY_FIELD_NUMBER: _builtins.int
+    GRANT_FIELD_NUMBER: _builtins.int
+    SOURCE_DATABASE_ID_FIELD_NUMBER: _builtins.int
     writing: _builtins.bool
     """Whether the job may have started writing."""
     version_floor: _builtins.int
@@ -446,6 +449,8 @@ class Recovery(_message.Message):
     """Set for a partial recovery or an undo whose user lacks RIGHT_SECURITY. It fails if it would read or change
     OrientDB's security classes.
     """
+    source_database_id: _builtins.int
+    """The `Database.id` of the database in the backup. 0 if the backup is not open yet, or belongs to another cluster."""
     @_builtins.property
     def request(self) -> Global___RecoverRequest:
         """The request, with the id of the snapshot that was chosen."""
@@ -455,6 +460,12 @@ class Recovery(_message.Message):
     @_builtins.property
     def report(self) -> Global___RecoveryReport:
         """Set only if the job succeeded."""
+
+    @_builtins.property
+    def grant(self) -> _users_pb2.DatabaseGrant:
+        """The requester's grant for `request.database`, which must include the database in the backup. Unset if the requester
+        may use any database with that name.
+        """
 
     def __init__(
         self,
@@ -466,10 +477,12 @@ class Recovery(_message.Message):
         version_floor: _builtins.int = ...,
         start_index: _builtins.int = ...,
         closes_security: _builtins.bool = ...,
+        grant: _users_pb2.DatabaseGrant | None = ...,
+        source_database_id: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["progress", b"progress", "report", b"report", "request", b"request"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["grant", b"grant", "progress", b"progress", "report", b"report", "request", b"request"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["closes_security", b"closes_security", "progress", b"progress", "report", b"report", "request", b"request", "start_index", b"start_index", "version_floor", b"version_floor", "writing", b"writing"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["closes_security", b"closes_security", "grant", b"grant", "progress", b"progress", "report", b"report", "request", b"request", "source_database_id", b"source_database_id", "start_index", b"start_index", "version_floor", b"version_floor", "writing", b"writing"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

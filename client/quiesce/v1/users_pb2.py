@@ -26,7 +26,7 @@ from google.protobuf import field_mask_pb2 as google_dot_protobuf_dot_field__mas
 from quiesce.v1 import access_pb2 as quiesce_dot_v1_dot_access__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16quiesce/v1/users.proto\x12\nquiesce.v1\x1a google/protobuf/field_mask.proto\x1a\x17quiesce/v1/access.proto\"\xa9\x01\n\x04User\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x1f\n\x05roles\x18\x02 \x03(\x0e\x32\x10.quiesce.v1.Role\x12\x11\n\tdatabases\x18\x03 \x03(\t\x12\x0e\n\x06locked\x18\x04 \x01(\x08\x12\x12\n\ncreated_ms\x18\x05 \x01(\x04\x12%\n\x06tokens\x18\x06 \x03(\x0b\x32\x15.quiesce.v1.TokenInfo\x12\x14\n\x0chas_password\x18\x07 \x01(\x08\"T\n\tTokenInfo\x12\n\n\x02id\x18\x01 \x01(\t\x12\x13\n\x0b\x64\x65scription\x18\x02 \x01(\t\x12\x12\n\ncreated_ms\x18\x03 \x01(\x04\x12\x12\n\nexpires_ms\x18\x04 \x01(\x04\";\n\x05Token\x12\r\n\x05token\x18\x01 \x01(\t\x12#\n\x04info\x18\x02 \x01(\x0b\x32\x15.quiesce.v1.TokenInfo\".\n\x0cLogInRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08password\x18\x02 \x01(\t\"2\n\rWhoAmIRequest\x12\r\n\x05token\x18\x01 \x01(\t\x12\x12\n\tconfirmed\x18\xa2\x02 \x01(\x08\"g\n\x11\x43reateUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08password\x18\x02 \x01(\t\x12\x1f\n\x05roles\x18\x03 \x03(\x0e\x32\x10.quiesce.v1.Role\x12\x11\n\tdatabases\x18\x04 \x03(\t\"m\n\x11UpdateUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x1e\n\x04user\x18\x02 \x01(\x0b\x32\x10.quiesce.v1.User\x12*\n\x06\x66ields\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.FieldMask\"J\n\x12SetPasswordRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08password\x18\x02 \x01(\t\x12\x14\n\x0cold_password\x18\x03 \x01(\t\"!\n\x11\x44\x65leteUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"\x14\n\x12\x44\x65leteUserResponse\"B\n\x10ListUsersRequest\x12\x1a\n\x12max_response_bytes\x18\x01 \x01(\r\x12\x12\n\npage_token\x18\x02 \x01(\t\"M\n\x11ListUsersResponse\x12\x1f\n\x05users\x18\x01 \x03(\x0b\x32\x10.quiesce.v1.User\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"G\n\x12\x43reateTokenRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x13\n\x0b\x64\x65scription\x18\x02 \x01(\t\x12\x0e\n\x06ttl_ms\x18\x03 \x01(\x04\"/\n\x13RevokeTokensRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\"\x16\n\x14RevokeTokensResponse2\xbb\x05\n\x05Users\x12\x45\n\x05LogIn\x12\x18.quiesce.v1.LogInRequest\x1a\x11.quiesce.v1.Token\"\x0f\x90\x02\x02\xc8\xa5\x19\x01\xd0\xa5\x19\x02\xe0\xa5\x19\x01\x12>\n\x06WhoAmI\x12\x19.quiesce.v1.WhoAmIRequest\x1a\x10.quiesce.v1.User\"\x07\x90\x02\x01\xc8\xa5\x19\x02\x12\x43\n\x06\x43reate\x12\x1d.quiesce.v1.CreateUserRequest\x1a\x10.quiesce.v1.User\"\x08\xc8\xa5\x19\x0c\xe0\xa5\x19\x03\x12\x46\n\x06Update\x12\x1d.quiesce.v1.UpdateUserRequest\x1a\x10.quiesce.v1.User\"\x0b\x90\x02\x02\xc8\xa5\x19\x0c\xe0\xa5\x19\x03\x12M\n\x0bSetPassword\x12\x1e.quiesce.v1.SetPasswordRequest\x1a\x10.quiesce.v1.User\"\x0c\xc8\xa5\x19\x02\xd0\xa5\x19\x02\xe0\xa5\x19\x03\x12Q\n\x06\x44\x65lete\x12\x1d.quiesce.v1.DeleteUserRequest\x1a\x1e.quiesce.v1.DeleteUserResponse\"\x08\xc8\xa5\x19\x0c\xe0\xa5\x19\x03\x12L\n\x04List\x12\x1c.quiesce.v1.ListUsersRequest\x1a\x1d.quiesce.v1.ListUsersResponse\"\x07\x90\x02\x01\xc8\xa5\x19\x0c\x12M\n\x0b\x43reateToken\x12\x1e.quiesce.v1.CreateTokenRequest\x1a\x11.quiesce.v1.Token\"\x0b\x90\x02\x02\xc8\xa5\x19\x0c\xe0\xa5\x19\x03\x12_\n\x0cRevokeTokens\x12\x1f.quiesce.v1.RevokeTokensRequest\x1a .quiesce.v1.RevokeTokensResponse\"\x0c\xc8\xa5\x19\x02\xd0\xa5\x19\x02\xe0\xa5\x19\x03\x42<\n\nquiesce.v1B\nUsersProtoP\x01Z example.com/quiesce/v1;quiescev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16quiesce/v1/users.proto\x12\nquiesce.v1\x1a google/protobuf/field_mask.proto\x1a\x17quiesce/v1/access.proto\"\xd4\x01\n\x04User\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x1f\n\x05roles\x18\x02 \x03(\x0e\x32\x10.quiesce.v1.Role\x12\x11\n\tdatabases\x18\x03 \x03(\t\x12\x0e\n\x06locked\x18\x04 \x01(\x08\x12\x12\n\ncreated_ms\x18\x05 \x01(\x04\x12%\n\x06tokens\x18\x06 \x03(\x0b\x32\x15.quiesce.v1.TokenInfo\x12\x14\n\x0chas_password\x18\x07 \x01(\x08\x12)\n\x06grants\x18\x08 \x03(\x0b\x32\x19.quiesce.v1.DatabaseGrant\"\x86\x01\n\rDatabaseGrant\x12\x10\n\x08\x64\x61tabase\x18\x01 \x01(\t\x12\x14\n\x0c\x64\x61tabase_ids\x18\x02 \x03(\r\x12\x0f\n\x07pending\x18\x03 \x01(\x08\x12\x11\n\tsuspended\x18\x04 \x01(\x08\x12\x13\n\x0bname_reused\x18\x05 \x01(\x08\x12\x14\n\x0cmay_recreate\x18\x06 \x01(\x08\"T\n\tTokenInfo\x12\n\n\x02id\x18\x01 \x01(\t\x12\x13\n\x0b\x64\x65scription\x18\x02 \x01(\t\x12\x12\n\ncreated_ms\x18\x03 \x01(\x04\x12\x12\n\nexpires_ms\x18\x04 \x01(\x04\";\n\x05Token\x12\r\n\x05token\x18\x01 \x01(\t\x12#\n\x04info\x18\x02 \x01(\x0b\x32\x15.quiesce.v1.TokenInfo\".\n\x0cLogInRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08password\x18\x02 \x01(\t\"2\n\rWhoAmIRequest\x12\r\n\x05token\x18\x01 \x01(\t\x12\x12\n\tconfirmed\x18\xa2\x02 \x01(\x08\"g\n\x11\x43reateUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08password\x18\x02 \x01(\t\x12\x1f\n\x05roles\x18\x03 \x03(\x0e\x32\x10.quiesce.v1.Role\x12\x11\n\tdatabases\x18\x04 \x03(\t\"m\n\x11UpdateUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x1e\n\x04user\x18\x02 \x01(\x0b\x32\x10.quiesce.v1.User\x12*\n\x06\x66ields\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.FieldMask\"J\n\x12SetPasswordRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08password\x18\x02 \x01(\t\x12\x14\n\x0cold_password\x18\x03 \x01(\t\"!\n\x11\x44\x65leteUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"\x14\n\x12\x44\x65leteUserResponse\"B\n\x10ListUsersRequest\x12\x1a\n\x12max_response_bytes\x18\x01 \x01(\r\x12\x12\n\npage_token\x18\x02 \x01(\t\"M\n\x11ListUsersResponse\x12\x1f\n\x05users\x18\x01 \x03(\x0b\x32\x10.quiesce.v1.User\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"G\n\x12\x43reateTokenRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x13\n\x0b\x64\x65scription\x18\x02 \x01(\t\x12\x0e\n\x06ttl_ms\x18\x03 \x01(\x04\"/\n\x13RevokeTokensRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\"\x16\n\x14RevokeTokensResponse2\xbb\x05\n\x05Users\x12\x45\n\x05LogIn\x12\x18.quiesce.v1.LogInRequest\x1a\x11.quiesce.v1.Token\"\x0f\x90\x02\x02\xc8\xa5\x19\x01\xd0\xa5\x19\x02\xe0\xa5\x19\x01\x12>\n\x06WhoAmI\x12\x19.quiesce.v1.WhoAmIRequest\x1a\x10.quiesce.v1.User\"\x07\x90\x02\x01\xc8\xa5\x19\x02\x12\x43\n\x06\x43reate\x12\x1d.quiesce.v1.CreateUserRequest\x1a\x10.quiesce.v1.User\"\x08\xc8\xa5\x19\x0c\xe0\xa5\x19\x03\x12\x46\n\x06Update\x12\x1d.quiesce.v1.UpdateUserRequest\x1a\x10.quiesce.v1.User\"\x0b\x90\x02\x02\xc8\xa5\x19\x0c\xe0\xa5\x19\x03\x12M\n\x0bSetPassword\x12\x1e.quiesce.v1.SetPasswordRequest\x1a\x10.quiesce.v1.User\"\x0c\xc8\xa5\x19\x02\xd0\xa5\x19\x02\xe0\xa5\x19\x03\x12Q\n\x06\x44\x65lete\x12\x1d.quiesce.v1.DeleteUserRequest\x1a\x1e.quiesce.v1.DeleteUserResponse\"\x08\xc8\xa5\x19\x0c\xe0\xa5\x19\x03\x12L\n\x04List\x12\x1c.quiesce.v1.ListUsersRequest\x1a\x1d.quiesce.v1.ListUsersResponse\"\x07\x90\x02\x01\xc8\xa5\x19\x0c\x12M\n\x0b\x43reateToken\x12\x1e.quiesce.v1.CreateTokenRequest\x1a\x11.quiesce.v1.Token\"\x0b\x90\x02\x02\xc8\xa5\x19\x0c\xe0\xa5\x19\x03\x12_\n\x0cRevokeTokens\x12\x1f.quiesce.v1.RevokeTokensRequest\x1a .quiesce.v1.RevokeTokensResponse\"\x0c\xc8\xa5\x19\x02\xd0\xa5\x19\x02\xe0\xa5\x19\x03\x42<\n\nquiesce.v1B\nUsersProtoP\x01Z example.com/quiesce/v1;quiescev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -53,35 +53,37 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_USERS'].methods_by_name['RevokeTokens']._loaded_options = None
   _globals['_USERS'].methods_by_name['RevokeTokens']._serialized_options = b'\310\245\031\002\320\245\031\002\340\245\031\003'
   _globals['_USER']._serialized_start=98
-  _globals['_USER']._serialized_end=267
-  _globals['_TOKENINFO']._serialized_start=269
-  _globals['_TOKENINFO']._serialized_end=353
-  _globals['_TOKEN']._serialized_start=355
-  _globals['_TOKEN']._serialized_end=414
-  _globals['_LOGINREQUEST']._serialized_start=416
-  _globals['_LOGINREQUEST']._serialized_end=462
-  _globals['_WHOAMIREQUEST']._serialized_start=464
-  _globals['_WHOAMIREQUEST']._serialized_end=514
-  _globals['_CREATEUSERREQUEST']._serialized_start=516
-  _globals['_CREATEUSERREQUEST']._serialized_end=619
-  _globals['_UPDATEUSERREQUEST']._serialized_start=621
-  _globals['_UPDATEUSERREQUEST']._serialized_end=730
-  _globals['_SETPASSWORDREQUEST']._serialized_start=732
-  _globals['_SETPASSWORDREQUEST']._serialized_end=806
-  _globals['_DELETEUSERREQUEST']._serialized_start=808
-  _globals['_DELETEUSERREQUEST']._serialized_end=841
-  _globals['_DELETEUSERRESPONSE']._serialized_start=843
-  _globals['_DELETEUSERRESPONSE']._serialized_end=863
-  _globals['_LISTUSERSREQUEST']._serialized_start=865
-  _globals['_LISTUSERSREQUEST']._serialized_end=931
-  _globals['_LISTUSERSRESPONSE']._serialized_start=933
-  _globals['_LISTUSERSRESPONSE']._serialized_end=1010
-  _globals['_CREATETOKENREQUEST']._serialized_start=1012
-  _globals['_CREATETOKENREQUEST']._serialized_end=1083
-  _globals['_REVOKETOKENSREQUEST']._serialized_start=1085
-  _globals['_REVOKETOKENSREQUEST']._serialized_end=1132
-  _globals['_REVOKETOKENSRESPONSE']._serialized_start=1134
-  _globals['_REVOKETOKENSRESPONSE']._serialized_end=1156
-  _globals['_USERS']._serialized_start=1159
-  _globals['_USERS']._serialized_end=1858
+  _globals['_USER']._serialized_end=310
+  _globals['_DATABASEGRANT']._serialized_start=313
+  _globals['_DATABASEGRANT']._serialized_end=447
+  _globals['_TOKENINFO']._serialized_start=449
+  _globals['_TOKENINFO']._serialized_end=533
+  _globals['_TOKEN']._serialized_start=535
+  _globals['_TOKEN']._serialized_end=594
+  _globals['_LOGINREQUEST']._serialized_start=596
+  _globals['_LOGINREQUEST']._serialized_end=642
+  _globals['_WHOAMIREQUEST']._serialized_start=644
+  _globals['_WHOAMIREQUEST']._serialized_end=694
+  _globals['_CREATEUSERREQUEST']._serialized_start=696
+  _globals['_CREATEUSERREQUEST']._serialized_end=799
+  _globals['_UPDATEUSERREQUEST']._serialized_start=801
+  _globals['_UPDATEUSERREQUEST']._serialized_end=910
+  _globals['_SETPASSWORDREQUEST']._serialized_start=912
+  _globals['_SETPASSWORDREQUEST']._serialized_end=986
+  _globals['_DELETEUSERREQUEST']._serialized_start=988
+  _globals['_DELETEUSERREQUEST']._serialized_end=1021
+  _globals['_DELETEUSERRESPONSE']._serialized_start=1023
+  _globals['_DELETEUSERRESPONSE']._serialized_end=1043
+  _globals['_LISTUSERSREQUEST']._serialized_start=1045
+  _globals['_LISTUSERSREQUEST']._serialized_end=1111
+  _globals['_LISTUSERSRESPONSE']._serialized_start=1113
+  _globals['_LISTUSERSRESPONSE']._serialized_end=1190
+  _globals['_CREATETOKENREQUEST']._serialized_start=1192
+  _globals['_CREATETOKENREQUEST']._serialized_end=1263
+  _globals['_REVOKETOKENSREQUEST']._serialized_start=1265
+  _globals['_REVOKETOKENSREQUEST']._serialized_end=1312
+  _globals['_REVOKETOKENSRESPONSE']._serialized_start=1314
+  _globals['_REVOKETOKENSRESPONSE']._serialized_end=1336
+  _globals['_USERS']._serialized_start=1339
+  _globals['_USERS']._serialized_end=2038
 # @@protoc_insertion_point(module_scope)

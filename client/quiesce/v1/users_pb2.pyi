@@ -31,6 +31,7 @@ class User(_message.Message):
     CREATED_MS_FIELD_NUMBER: _builtins.int
     TOKENS_FIELD_NUMBER: _builtins.int
     HAS_PASSWORD_FIELD_NUMBER: _builtins.int
+    GRANTS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     locked: _builtins.bool
     """If true, the user cannot log in, and existing tokens are rejected."""
@@ -41,10 +42,16 @@ class User(_message.Message):
     def roles(self) -> _containers.RepeatedScalarFieldContainer[_access_pb2.Role.ValueType]: ...
     @_builtins.property
     def databases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The databases that the user can access. If empty, all databases."""
+        """The databases that the user was given, including suspended grants. If empty, all databases."""
 
     @_builtins.property
     def tokens(self) -> _containers.RepeatedCompositeFieldContainer[Global___TokenInfo]: ...
+    @_builtins.property
+    def grants(self) -> _containers.RepeatedCompositeFieldContainer[Global___DatabaseGrant]:
+        """What each name in `databases` stands for, sorted by name. Ignored in requests. Below cluster level 6, a name may
+        have no grant, and then stands for every database with that name.
+        """
+
     def __init__(
         self,
         *,
@@ -55,14 +62,60 @@ class User(_message.Message):
         created_ms: _builtins.int = ...,
         tokens: _abc.Iterable[Global___TokenInfo] | None = ...,
         has_password: _builtins.bool = ...,
+        grants: _abc.Iterable[Global___DatabaseGrant] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ms", b"created_ms", "databases", b"databases", "has_password", b"has_password", "locked", b"locked", "name", b"name", "roles", b"roles", "tokens", b"tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ms", b"created_ms", "databases", b"databases", "grants", b"grants", "has_password", b"has_password", "locked", b"locked", "name", b"name", "roles", b"roles", "tokens", b"tokens"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___User: _TypeAlias = User  # noqa: Y015
+
+@_typing.final
+class DatabaseGrant(_message.Message):
+    """A user's access to one database and its backups. A later database with the same name is not included."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DATABASE_FIELD_NUMBER: _builtins.int
+    DATABASE_IDS_FIELD_NUMBER: _builtins.int
+    PENDING_FIELD_NUMBER: _builtins.int
+    SUSPENDED_FIELD_NUMBER: _builtins.int
+    NAME_REUSED_FIELD_NUMBER: _builtins.int
+    MAY_RECREATE_FIELD_NUMBER: _builtins.int
+    database: _builtins.str
+    pending: _builtins.bool
+    """The grant will apply to the next database that is created with this name."""
+    suspended: _builtins.bool
+    """The database was dropped or replaced by another one. Its backups stay readable, and recovering it under this name
+    revives the grant.
+    """
+    name_reused: _builtins.bool
+    """The grant is suspended, and another database has the name."""
+    may_recreate: _builtins.bool
+    """The user has dropped the database, and gets access to a new one by creating it."""
+    @_builtins.property
+    def database_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Each `Database.id` that the database has had. A recovery gives it a new one."""
+
+    def __init__(
+        self,
+        *,
+        database: _builtins.str = ...,
+        database_ids: _abc.Iterable[_builtins.int] | None = ...,
+        pending: _builtins.bool = ...,
+        suspended: _builtins.bool = ...,
+        name_reused: _builtins.bool = ...,
+        may_recreate: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "database_ids", b"database_ids", "may_recreate", b"may_recreate", "name_reused", b"name_reused", "pending", b"pending", "suspended", b"suspended"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DatabaseGrant: _TypeAlias = DatabaseGrant  # noqa: Y015
 
 @_typing.final
 class TokenInfo(_message.Message):
@@ -209,7 +262,9 @@ class UpdateUserRequest(_message.Message):
     def user(self) -> Global___User: ...
     @_builtins.property
     def fields(self) -> _field_mask_pb2.FieldMask:
-        """Which of `roles`, `databases` and `locked` to change."""
+        """Which of `roles`, `databases` and `locked` to change. `databases` grants each listed name again, also a suspended
+        one, so the user gets access to the database that has the name now.
+        """
 
     def __init__(
         self,

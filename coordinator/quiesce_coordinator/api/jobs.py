@@ -226,4 +226,8 @@ def _is_visible(job: Job) -> bool:
     request = job.recovery.request
     if caller is None or job.kind != JOB_KIND_RECOVERY:
         return True
-    return all(map(caller.can_use_database, (request.database, get_target_database(request))))
+    target = get_target_database(request)
+    if target != request.database and not caller.can_use_database(target):
+        return False
+    is_own_job = job.user == caller.name and request.database in caller.databases
+    return is_own_job or caller.can_use_past_database(request.database, job.recovery.source_database_id)

@@ -21,7 +21,7 @@ from quiesce_coordinator.api.streams import FileCall
 from quiesce_coordinator.jobs.spool import Spool, SpoolDirectory
 from quiesce_core.base.waiting import run_periodically
 from quiesce_core.daemon.children import Child, ChildFailed, ChildProgram, run_child
-from quiesce_core.server.access import CALLER, authorize_stream_header, has_right
+from quiesce_core.server.access import CALLER, authorize_stream_header, confirm_caller, has_right
 from quiesce_core.server.calls import Context
 
 ORIENTDB_FILES_SERVICE = orientdb_files_pb2.DESCRIPTOR.services_by_name["OrientDbFiles"].full_name
@@ -100,6 +100,8 @@ class OrientDbFilesService(OrientDbFilesServicer):
                         report_parts.append(response)
                     else:
                         await call.send(response)
+            # The child has read with a daemon's rights, and the name may have passed to another database meanwhile.
+            await confirm_caller(context)
             with path.open("rb") as stream:
                 while data := await asyncio.to_thread(stream.read, CHUNK_BYTES):
                     await call.send(ExportResponse(data=data))

@@ -56,6 +56,7 @@ from quiesce_core.repository.maintenance.summary import summarise_for_reader
 from quiesce_core.repository.snapshots.names import SnapshotFilter, accept_any_snapshot
 from quiesce_core.repository.snapshots.pack_reads import Segment
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint, SnapshotDatabase
+from quiesce_core.schema.grants import build_suspension_error
 from quiesce_core.schema.security import SecurityClasses, find_security_classes
 from quiesce_core.server.access import CALLER, Caller, format_roles_with_right, select_closed
 from quiesce_core.server.admission import get_max_response_bytes, paginate
@@ -344,13 +345,14 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         many calls, so the open database is cached. All callers share the cache, so even a cache hit is authorized.
 
         Raises:
-            NotAllowed: the recovery point belongs to another cluster.
+            NotAllowed: the recovery point belongs to another cluster, or the name belonged to another database then.
         """
         # If another recovery point with the same base snapshot is open, reuse its manifest and page table. Its changes
         # are not shared: each database has its own size limit, so that a busy one cannot block the readers of another.
         reusable_point = self._find_point_of_same_snapshot(key)
         manifest = reusable_point.snapshot if reusable_point else await repository.find_manifest(key.snapshot_id)
-        _authorize_snapshot(await self._fetch_lineage(), manifest, key.until)
+        lineage = await self._fetch_lineage()
+        _authorize_snapshot(lineage, manifest, key.until)
 
         def open_in_repository(repository: Repository) -> _OpenDatabase:
             point = RecoveryPoint(
@@ -369,6 +371,10 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
             # Loading the changes is slow, so a call joins the load in progress instead of starting another.
             opened = await self._openings.run(key, lambda: repository.run(open_in_repository))
         self._cache_database(key, opened)
+        # The ids of another cluster mean nothing here.
+        database_id = opened.database.definition.id if lineage.includes(opened.point.manifest) else 0
+        if (caller := CALLER.get()) is not None and not caller.can_use_past_database(key.name, database_id):
+            raise build_suspension_error(caller.name, key.name)
         return opened
 
     def _find_point_of_same_snapshot(self, key: _DatabaseKey) -> RecoveryPoint | None:
@@ -464,7 +470,7 @@ def _authorize_snapshot(lineage: Lineage, manifest: Manifest, until: ChangePosit
 
 
 def _describe_snapshot(manifest: Manifest, caller: Caller | None) -> messages.ReadableSnapshot:
-    return summarise_for_reader(manifest, caller.can_use_database if caller else None)
+    return summarise_for_reader(manifest, caller.can_use_past_database if caller else None)
 
 
 def _segment_to_message(segment: Segment) -> messages.SnapshotSegment:

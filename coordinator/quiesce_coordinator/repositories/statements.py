@@ -27,7 +27,7 @@ from quiesce.limits import ARCHIVE_WAIT_S, RECOVERY_S
 from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.text import clock_ms, format_duration, format_time
 from quiesce.v1.access_pb2 import RIGHT_SECURITY
-from quiesce.v1.changes_pb2 import CLUSTER_ROLE_STANDBY, ChangeLogStatus
+from quiesce.v1.changes_pb2 import CLUSTER_ROLE_STANDBY, Change, ChangeLogStatus
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse, StatementSummary
 from quiesce.v1.recovery_job_pb2 import ArchiveRange, RecoverRequest
 from quiesce.v1.recovery_target_pb2 import ResolvedTarget
@@ -49,7 +49,7 @@ from quiesce_core.repository.archive.window import compute_window
 from quiesce_core.repository.snapshots.names import SnapshotFilter, accept_any_snapshot, resolve_name
 from quiesce_core.repository.snapshots.targets import find_point, resolve_position
 from quiesce_core.repository.storage.gateway import ReadAbandoned
-from quiesce_core.server.access import CALLER, has_right
+from quiesce_core.server.access import CALLER, get_caller_grant, has_right
 from quiesce_core.server.calls import get_caller_timeout_s
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.lineage import Lineage
@@ -191,10 +191,12 @@ class StatementSearch:
             warnings.append(error.message())
 
         closes_security = not has_right(RIGHT_SECURITY)
+        grant = get_caller_grant(request.database)
+        database_ids = None if grant is None else set(grant.database_ids)
         response = await self._search(
             repository,
             timeline_id,
-            lambda history: read_history(history, request, is_visible, closes_security=closes_security),
+            lambda history: read_history(history, request, is_visible, database_ids, closes_security=closes_security),
         )
         response.warnings.extend(warnings)
         return response
@@ -301,8 +303,8 @@ class StatementSearch:
         """
         caller = CALLER.get()
 
-        def is_allowed(database: str) -> bool:
-            return caller is None or caller.can_use_database(database)
+        def is_allowed(change: Change) -> bool:
+            return caller is None or caller.can_use_past_database(change.database, change.database_id)
 
         members = (await self._client.admin.members()).proto
         cluster = ClusterState(members.level.level, unarchived)

@@ -161,6 +161,8 @@ class _DatabaseCopy:
             },
         )
         request = PublishRecoveredRequest(database=self._hidden_name, new_name=target, source=source)
+        if is_own_lineage:
+            request.source_former_ids.extend(definition.former_ids)
         if self._request.replace:
             request.replaced_name = format_replaced_name(target, self._attempt.job_id)
         for cluster in self._clusters:

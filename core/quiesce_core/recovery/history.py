@@ -5,7 +5,7 @@ No running cluster is needed. Normally the coordinator calls `read_history` on b
 """
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import replace
 from itertools import islice, product
 from typing import NamedTuple
@@ -106,12 +106,13 @@ def read_history(
     history: ClusterHistory,
     request: GetHistoryRequest,
     is_visible: SnapshotFilter = accept_any_snapshot,
+    database_ids: Collection[int] | None = None,
     *,
     closes_security: bool = False,
 ) -> GetHistoryResponse:
     """Return the newest matching statements or, if the request specifies a record, its newest versions.
 
-    `is_visible` is passed to `resolve_name`.
+    `is_visible` is passed to `resolve_name`. With `database_ids`, other databases that had the name are left out.
 
     Raises:
         SecurityClassClosed: `closes_security` is set, and the record was in a security class at that time.
@@ -143,10 +144,11 @@ def read_history(
             "you update its policy with `--resume`."
         )
     limit = request.limit or _DEFAULT_LIMIT
+    selection = StatementFilter(database=request.database, database_ids=database_ids, period=period)
     if request.HasField("record"):
-        _add_versions(response, history, request, period, limit, closes_security=closes_security)
+        _add_versions(response, history, request, selection, limit, closes_security=closes_security)
     else:
-        _add_statements(response, history, request, period, limit)
+        _add_statements(response, history, request, selection, limit)
     return response
 
 
@@ -154,13 +156,14 @@ def _add_versions(
     response: GetHistoryResponse,
     history: ClusterHistory,
     request: GetHistoryRequest,
-    period: HistoryPeriod,
+    selection: StatementFilter,
     limit: int,
     *,
     closes_security: bool,
 ) -> None:
     """Add the newest `limit` versions of the requested record to the response."""
-    database_id = _find_database_id(history, request.database, period)
+    period = selection.period
+    database_id = _find_database_id(history, selection)
     replays = _list_replays(history)
 
     def check_definition(definition: Database) -> None:
@@ -176,22 +179,26 @@ def _add_versions(
 
 
 def _add_statements(
-    response: GetHistoryResponse, history: ClusterHistory, request: GetHistoryRequest, period: HistoryPeriod, limit: int
+    response: GetHistoryResponse,
+    history: ClusterHistory,
+    request: GetHistoryRequest,
+    selection: StatementFilter,
+    limit: int,
 ) -> None:
     """Add the newest `limit` matching statements to the response, and the restore points between them."""
-    selection = StatementFilter(
-        database=request.database,
+    period = selection.period
+    request_filter = replace(
+        selection,
         user=request.user,
         class_name=request.class_name,
         list_subclasses=SubclassHistory(history, request.class_name).list_names if request.class_name else None,
-        period=period,
         min_records=request.min_records,
     )
     # Fetch one extra statement to find out whether there are more.
-    statements = list_statements(history, selection, limit + 1)
+    statements = list_statements(history, request_filter, limit + 1)
     if not statements:
         # This raises an error for an unknown database, so that a misspelt name does not look like an idle database.
-        _find_database_id(history, request.database, HistoryPeriod())
+        _find_database_id(history, replace(selection, period=HistoryPeriod()))
     listed_statements = statements[:limit]
     response.statements.extend(map(_explain_statement, listed_statements))
     response.more = len(statements) > limit
@@ -316,12 +323,14 @@ def summarize_statement(statement: ArchivedStatement) -> StatementSummary:
     )
 
 
-def _find_database_id(history: ClusterHistory, name: str, period: HistoryPeriod) -> int:
-    """Return the id of the last database that had a name, up to the end of a period.
+def _find_database_id(history: ClusterHistory, selection: StatementFilter) -> int:
+    """Return the id of the last selected database that had the name, up to the end of the period.
 
     Raises:
         DatabaseNotInHistory: the name appears in no snapshot and in no statement.
     """
+    name = selection.database
+    period = selection.period
     replays = _list_replays(history)
     earlier = [replay for replay in replays if not period.ends_before(replay.start, replay.start_ms)]
     # Only the end of the period matters, because the database may have been idle during it.
@@ -329,13 +338,12 @@ def _find_database_id(history: ClusterHistory, name: str, period: HistoryPeriod)
     database_id = None
     for replay in earlier or replays[:1]:
         for database in replay.snapshot.databases:
-            if database.name == name:
+            if database.name == name and selection.includes_id(database.id):
                 search_period = replace(search_period, after=replay.start)
                 database_id = database.id
 
     # The database may have been created or replaced after that snapshot, so the newest statement takes precedence.
-    selection = StatementFilter(name, period=search_period)
-    for statement in list_statements(history, selection, limit=1):
+    for statement in list_statements(history, replace(selection, period=search_period), limit=1):
         database_id = statement.database_id
     if database_id is None:
         raise DatabaseNotInHistory(database=name, repository=history.repository.location)

@@ -70,7 +70,7 @@ class _Selection(NamedTuple):
 
 
 def resolve_undo(
-    history: ClusterHistory, request: RecoverRequest, is_allowed: Callable[[str], bool], cluster: ClusterState
+    history: ClusterHistory, request: RecoverRequest, is_allowed: ChangeFilter, cluster: ClusterState
 ) -> None:
     """Find the statements to undo, and store them in `request`, with their database and the preceding recovery point.
 
@@ -79,7 +79,7 @@ def resolve_undo(
         recovery point --earlier--> first statement --selected--> last statement --later--> end of the archive
 
     Resolving a request a second time looks up the statements that the first call found. `is_allowed` returns whether
-    the caller may access a database name.
+    the caller may access the database of a change.
 
     Raises:
         UnknownStatement, AmbiguousStatement: a statement was not found, or several statements share an id.
@@ -96,9 +96,7 @@ def resolve_undo(
         raise NoArchive(repository=history.repository.location)
 
     def matches(change: Change) -> bool:
-        return (
-            request.database in ("", change.database) and is_of_user(undo, change.user) and is_allowed(change.database)
-        )
+        return request.database in ("", change.database) and is_of_user(undo, change.user) and is_allowed(change)
 
     if undo.statement_ids:
         selection = _select_by_id(history, set(undo.statement_ids), matches)

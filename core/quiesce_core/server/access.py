@@ -19,7 +19,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, aclosing, contextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple, cast
 
 import structlog
@@ -43,6 +43,7 @@ from quiesce.errors import (
 from quiesce.limits import STREAM_GRACE_S, TOKEN_TRUST_S
 from quiesce.rpc.credentials import AUTHORIZATION, BEARER
 from quiesce.text import clock_ms
+from quiesce.v1 import history_pb2, snapshot_records_pb2
 from quiesce.v1.access_pb2 import (
     AUDIT_RULE_BULK_READ,
     AUDIT_RULE_EACH_CALL,
@@ -88,8 +89,9 @@ from quiesce.v1.drills_pb2 import RunDrillRequest
 from quiesce.v1.policies_pb2 import ApplyPoliciesRequest, CreatePolicyRequest, UpdatePolicyRequest
 from quiesce.v1.records_pb2 import CombineRequest
 from quiesce.v1.recovery_job_pb2 import RecoverRequest
-from quiesce.v1.users_pb2 import User
+from quiesce.v1.users_pb2 import DatabaseGrant, User
 from quiesce_core.base.waiting import run_periodically
+from quiesce_core.schema.grants import build_suspension_error
 from quiesce_core.schema.security import NOTHING_CLOSED, SecurityClasses
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.audit.subjects import describe_request
@@ -142,6 +144,8 @@ _UNPRIVILEGED_RIGHTS = {RIGHT_PUBLIC, RIGHT_CONNECT, RIGHT_READ, RIGHT_WRITE}
 # An operator needs these rights to inspect and repair a cluster that has lost its quorum. All other calls require a
 # token that a quorum confirmed recently. See docs/decisions/0061.
 _REPAIR_RIGHTS = {RIGHT_CONNECT, RIGHT_MONITOR, RIGHT_MEMBERS}
+# The requests in these files read the past, where their handlers check the database's id.
+_PAST_DATA_FILES = (snapshot_records_pb2.DESCRIPTOR, history_pb2.DESCRIPTOR)
 _TOKEN_CACHE_SIZE = 1_000
 # How often to recheck the rights of callers with open streams.
 REAUTHORIZE_INTERVAL_S = 5.0
@@ -158,12 +162,20 @@ class Caller:
     databases: frozenset[str] = frozenset()
     # The user for whom a daemon runs a recovery or import. Grants no rights, but replaces `name` in the change log.
     on_behalf_of: str = ""
+    # What the names in `databases` stand for. A name without a grant stands for every database with that name.
+    grants: Mapping[str, DatabaseGrant] = field(default_factory=dict, hash=False)
 
     @classmethod
     def from_user(cls, user: User) -> Caller:
         """Return a caller with the combined rights of a user's roles."""
         rights = frozenset[Right.ValueType]().union(*(ROLE_RIGHTS.get(role, ()) for role in user.roles))
-        return cls(user.name, rights | {RIGHT_CONNECT}, frozenset(user.databases))
+        grants = {grant.database: grant for grant in user.grants}
+        return cls(user.name, rights | {RIGHT_CONNECT}, frozenset(user.databases), grants=grants)
+
+    @cached_attribute
+    def reused_names(self) -> frozenset[str]:
+        """The names in `databases` that now belong to a database which the caller was not given."""
+        return frozenset(name for name, grant in self.grants.items() if grant.name_reused)
 
     @cached_attribute
     def principal(self) -> Principal:
@@ -184,7 +196,15 @@ class Caller:
             call.used_rights.add(required_right)
 
     def can_use_database(self, database: str) -> bool:
-        """Return whether the caller's rights apply to a database."""
+        """Return whether the caller's rights apply to the database that has a name now."""
+        return database not in self.reused_names and self._can_use_name(database)
+
+    def can_use_past_database(self, database: str, database_id: int) -> bool:
+        """Return whether the caller's rights apply to a database in a backup. Pass id 0 for that of another cluster."""
+        grant = self.grants.get(database)
+        return (grant is None or database_id in grant.database_ids) and self._can_use_name(database)
+
+    def _can_use_name(self, database: str) -> bool:
         if database == SYSTEM:
             # The coordinators keep their state there.
             return RIGHT_COORDINATE in self.rights
@@ -226,10 +246,22 @@ class Caller:
 
         # For data access, check every field that can hold a database name.
         if isinstance(request, RecoverRequest) or required_right in (RIGHT_READ, RIGHT_WRITE, RIGHT_SCHEMA):
-            for field in _find_existing_fields(request.DESCRIPTOR, ("database", "name", "replaces", "target_database")):
-                database = getattr(request, field)
-                if database and not self.can_use_database(database):
-                    raise NotAllowed(user=self.name, right=f"`{format_right(required_right)}` in database `{database}`")
+            self._authorize_names(request, required_right)
+
+    def _authorize_names(self, request: Message, required_right: Right.ValueType) -> None:
+        for name in _find_existing_fields(request.DESCRIPTOR, ("database", "name", "replaces", "target_database")):
+            database = getattr(request, name)
+            if database and not self._can_use_name(database):
+                raise NotAllowed(user=self.name, right=f"`{format_right(required_right)}` in database `{database}`")
+            if database in self.reused_names and not _names_only_past(request, database):
+                raise build_suspension_error(self.name, database)
+
+
+def _names_only_past(request: Message, database: str) -> bool:
+    """Return whether a request uses a name only for a database in a backup, and not for the one that has it now."""
+    if isinstance(request, RecoverRequest):
+        return request.target_database not in ("", database)
+    return request.DESCRIPTOR.file in _PAST_DATA_FILES
 
 
 def _list_assertions(request: Message) -> Sequence[Assertion]:
@@ -331,6 +363,12 @@ def has_right(required_right: Right.ValueType) -> bool:
 def select_closed(security: SecurityClasses) -> SecurityClasses:
     """Return a database's security classes if they are closed to the current caller, or else NOTHING_CLOSED."""
     return security if security and not has_right(RIGHT_SECURITY) else NOTHING_CLOSED
+
+
+def get_caller_grant(database: str) -> DatabaseGrant | None:
+    """Return the grant that limits the current caller to some of the databases that have had a name, if any."""
+    caller = CALLER.get()
+    return None if caller is None else caller.grants.get(database)
 
 
 def check_not_revoked(*, has_started: bool = False) -> None:
@@ -535,6 +573,8 @@ class UserCall:
         needed_databases = self.used_databases or self.caller.databases
         if user.databases and not (needed_databases and needed_databases <= user.databases):
             raise NotAllowed(user=user.name, right="for every database that it could use before")
+        for database in self.used_databases & (user.reused_names - self.caller.reused_names):
+            raise build_suspension_error(user.name, database)
 
     def wrap_late_refusal(self) -> AbstractContextManager[None]:
         """Return a context manager for refusing a running call, whose error must not claim that nothing was changed."""

@@ -46,7 +46,7 @@ from quiesce.v1.changes_pb2 import Change, ChangeLogStatus, Replication, WatchRe
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.waiting import Notifier, Subscription, subscribe
 from quiesce_core.schema.system import SYSTEM
-from quiesce_core.server.access import has_right
+from quiesce_core.server.access import CALLER, has_right
 from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context, get_remaining_timeout_s
 from quiesce_core.server.majority import compute_changes_digest
@@ -60,6 +60,7 @@ from quiesce_node.raft.consensus import encode_protobuf_field
 from quiesce_node.serving.calls import ClientCalls
 from quiesce_node.serving.proposals import Proposer
 from quiesce_node.state import ReplicatedState
+from quiesce_node.state.databases import find_granted_ids
 from quiesce_node.store.change_log import ChangeLogView, build_change_log_status
 from quiesce_node.store.checkpoint_reader import read_cluster_tallies
 from quiesce_node.store.store import Store
@@ -94,6 +95,8 @@ class _Watch:
     context: Context
     # Whether the call is `WatchAll`. The limits for clients do not apply to it, so that they cannot delay the archive.
     is_archiver: bool
+    # The caller's name, or empty without authentication.
+    user: str
     # Whether the caller lacks the `security` right.
     closes_security: bool
     # The next read of the change log starts after this position.
@@ -309,8 +312,9 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
         if after is not None and after.log_index > end.log_index:
             raise InvalidRequest(detail=f"a watch cannot begin after position {after}, because the log ends at {end}")
 
+        user = "" if (caller := CALLER.get()) is None else caller.name
         watch = _Watch(
-            request, context, is_archiver, closes_security=not has_right(RIGHT_SECURITY), position=after or end
+            request, context, is_archiver, user, closes_security=not has_right(RIGHT_SECURITY), position=after or end
         )
         # The first response contains no changes. It only reports the starting position.
         max_bytes = 0
@@ -409,7 +413,13 @@ def _read_batch(store: Store, watch: _Watch, after: WatchToken, max_bytes: int) 
         values, position, time_ms = log.read_changes(after.position, max_bytes)
     if database := request.database:
         schema = log.databases.get(database)
-        values = list(select_visible_changes(values, database, schema, closes_security=watch.closes_security))
+        # Look at the grant after the changes, because they may include a recovery that has added an id to it.
+        granted_ids = find_granted_ids(store.state, watch.user, database)
+        values = list(
+            select_visible_changes(
+                values, database, schema, granted_ids=granted_ids, closes_security=watch.closes_security
+            )
+        )
     elif not request.with_secrets:
         values = list(map(remove_secret, values))
 

@@ -37,7 +37,8 @@ from quiesce.rpc.credentials import AUTHORIZATION, BEARER
 from quiesce.text import clock_ms
 from quiesce.v1 import records_pb2, users_pb2, users_pb2_grpc
 from quiesce.v1.access_pb2 import RIGHT_COORDINATE, RIGHT_USERS
-from quiesce.v1.users_pb2 import Token, TokenInfo, User
+from quiesce.v1.users_pb2 import DatabaseGrant, Token, TokenInfo, User
+from quiesce_core.schema.grants import renew_grants, resolve_grants
 from quiesce_core.server.access import (
     CALLER,
     FIRST_ADMIN,
@@ -59,6 +60,7 @@ from quiesce_node.serving.calls import ClientCalls
 from quiesce_node.serving.proposals import Proposer
 from quiesce_node.state import ReplicatedState
 from quiesce_node.state.commands import check_administrator_remains
+from quiesce_node.store.metadata import StoreState
 
 _USER_NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,99}")
 # The names in Quiesce's own certificates are reserved, because the audit log, the history and sessions identify
@@ -91,8 +93,10 @@ class UserTokens(LocalUserDirectory):
         self._first_admin_token_hash = first_admin_token_hash
         # The accounts from which `_tokens` was built.
         self._cached_accounts: Mapping[str, Account] = {}
-        # Maps a token hash to its caller and its expiry time in milliseconds (0 if it never expires).
-        self._tokens: dict[str, tuple[Caller, int]] = {}
+        # Maps a token hash to its user and its expiry time in milliseconds (0 if it never expires).
+        self._tokens: dict[str, tuple[User, int]] = {}
+        # The state for which the grants in `_presented_tokens` were resolved.
+        self._resolved_state = StoreState()
         # The entries of `_tokens` that callers have used, by token. This saves a hash in each of a call's checks.
         self._presented_tokens: dict[str, tuple[Caller, int]] = {}
         # Set while this node may have the last copy of the data, and no quorum exists that could confirm a token.
@@ -134,18 +138,23 @@ class UserTokens(LocalUserDirectory):
         """Return the user that a token belongs to, or None if this node must first catch up with the leader."""
         if confirmed and time.monotonic() - self._barriers.confirmed_at_s > TOKEN_TRUST_S:
             return self._find_administrator(token) if self.trusts_administrators else None
-        accounts = self._state.store.state.accounts
-        if accounts is not self._cached_accounts:
-            self._cached_accounts = accounts
-            self._tokens = _index_tokens(accounts)
+        state = self._state.store.state
+        if state.accounts is not self._cached_accounts:
+            self._cached_accounts = state.accounts
+            self._tokens = _index_tokens(state.accounts)
+            self._presented_tokens.clear()
+        if state.databases is not self._resolved_state.databases or state.level is not self._resolved_state.level:
+            self._resolved_state = state
             self._presented_tokens.clear()
 
         entry = self._presented_tokens.get(token)
         if entry is None:
-            entry = self._tokens.get(hash_token(token))
-            if entry is None:
+            stored = self._tokens.get(hash_token(token))
+            if stored is None:
                 return None
-            self._presented_tokens[token] = entry
+            user, expires_ms = stored
+            caller = Caller.from_user(resolve_grants(user, state.databases, state.level.level))
+            entry = self._presented_tokens[token] = (caller, expires_ms)
         caller, expires_ms = entry
         return None if expires_ms and expires_ms <= clock_ms() else caller
 
@@ -154,16 +163,10 @@ class UserTokens(LocalUserDirectory):
         return caller if caller is not None and RIGHT_USERS in caller.rights else None
 
 
-def _index_tokens(accounts: Mapping[str, Account]) -> dict[str, tuple[Caller, int]]:
-    """Map each token hash to its caller and expiry time, skipping locked users."""
-    tokens = {}
-    for account in accounts.values():
-        if account.user.locked:
-            continue
-        caller = Caller.from_user(account.user)
-        for info in account.user.tokens:
-            tokens[info.id] = (caller, info.expires_ms)
-    return tokens
+def _index_tokens(accounts: Mapping[str, Account]) -> dict[str, tuple[User, int]]:
+    """Map each token hash to its user and expiry time, skipping locked users."""
+    users = (account.user for account in accounts.values() if not account.user.locked)
+    return {info.id: (user, info.expires_ms) for user in users for info in user.tokens}
 
 
 class UsersService(users_pb2_grpc.UsersServicer):
@@ -208,8 +211,9 @@ class UsersService(users_pb2_grpc.UsersServicer):
                 caller = await self._tokens.authenticate_after_barrier(request.token)
             else:
                 caller = await self._tokens.authenticate(request.token, confirmed=False)
-        account = self._state.store.state.accounts.get(caller.name)
-        return _describe_account(account) if account is not None else User(name=caller.name)
+        state = self._state.store.state
+        account = state.accounts.get(caller.name)
+        return _describe_account(account, state) if account is not None else User(name=caller.name)
 
     async def Create(self, request: users_pb2.CreateUserRequest, context: Context) -> User:
         """Create a user."""
@@ -230,7 +234,7 @@ class UsersService(users_pb2_grpc.UsersServicer):
                 raise UserExists(user=request.name)
             return Account(user=user, password_hash=password_hash)
 
-        return await self._change_account(context, request.name, create_account)
+        return await self._change_account(context, request.name, create_account, grants=bool(user.databases))
 
     async def Update(self, request: users_pb2.UpdateUserRequest, context: Context) -> User:
         """Change a user's roles or databases, or lock or unlock the user."""
@@ -244,7 +248,7 @@ class UsersService(users_pb2_grpc.UsersServicer):
             request.fields.MergeMessage(request.user, changed.user, replace_repeated_field=True)
             return changed
 
-        return await self._change_account(context, request.name, update_account)
+        return await self._change_account(context, request.name, update_account, grants="databases" in fields)
 
     async def SetPassword(self, request: users_pb2.SetPasswordRequest, context: Context) -> User:
         """Change a user's password, and revoke all their tokens.
@@ -295,8 +299,8 @@ class UsersService(users_pb2_grpc.UsersServicer):
         self._proposals.check_accepts_writes()
         # A coordinator cancels the backups of users who are missing here.
         await self._proposals.wait_for_earlier_leaders(get_remaining_timeout_s(context))
-        accounts = self._state.store.state.accounts
-        all_users = (_describe_account(accounts[name]) for name in sorted(accounts))
+        state = self._state.store.state
+        all_users = (_describe_account(state.accounts[name], state) for name in sorted(state.accounts))
         users, token = paginate(request, filter(_may_manage, all_users), lambda user: user.name)
         return users_pb2.ListUsersResponse(users=users, next_page_token=token)
 
@@ -389,24 +393,38 @@ class UsersService(users_pb2_grpc.UsersServicer):
         return Token(token=token, info=info)
 
     async def _change_account(
-        self, context: Context, name: str, change: Callable[[Account | None], Account], *, delete: bool = False
+        self,
+        context: Context,
+        name: str,
+        change: Callable[[Account | None], Account],
+        *,
+        delete: bool = False,
+        grants: bool = False,
     ) -> User:
         """Create, update or delete an account with compare-and-swap, retrying after a concurrent modification.
 
         `change` receives a copy of the account, or None if it does not exist, and returns the new account. The caller
-        must be allowed to manage the user both before and after the change. Return the user without token hashes.
+        must be allowed to manage the user both before and after the change. With `grants`, the user's list of databases
+        is granted anew. Return the user without token hashes.
         """
         self._calls.check_cluster_id(context)
+        if grants:
+            # A new leader may not have applied the creation of the database that the caller means.
+            await self._proposals.wait_for_earlier_leaders(get_remaining_timeout_s(context))
         for attempt in range(_MAX_CHANGE_ATTEMPTS):
             self._proposals.check_accepts_writes()
-            current_account = self._state.store.state.accounts.get(name)
+            state = self._state.store.state
+            current_account = state.accounts.get(name)
             copy = None
             if current_account is not None:
-                _check_caller_may_manage(current_account.user)
+                _check_caller_may_manage(_describe_account(current_account, state))
                 copy = Account()
                 copy.CopyFrom(current_account)
             changed = change(copy)
-            _check_caller_may_manage(changed.user)
+            if grants:
+                renew_grants(changed.user, state.databases, state.level.level)
+            described = _describe_account(changed, state)
+            _check_caller_may_manage(described)
 
             command = ChangeAccount(
                 account=changed, delete=delete, expected_version=current_account.version if current_account else 0
@@ -423,14 +441,13 @@ class UsersService(users_pb2_grpc.UsersServicer):
                 if not isinstance(error, UserChanged) or attempt == _MAX_CHANGE_ATTEMPTS - 1:
                     raise
                 continue
-            return _describe_account(changed)
+            return described
         raise AssertionError  # unreachable, because the last attempt returns or raises
 
 
-def _describe_account(account: Account) -> User:
-    """Return an account's user for a response, with each token hash shortened to its public id."""
-    user = User()
-    user.CopyFrom(account.user)
+def _describe_account(account: Account, state: StoreState) -> User:
+    """Return an account's user for a response, with resolved grants, and each token hash shortened to its public id."""
+    user = resolve_grants(account.user, state.databases, state.level.level)
     user.has_password = bool(account.password_hash)
     for info in user.tokens:
         info.id = info.id[:_TOKEN_ID_CHARACTERS]
@@ -453,7 +470,16 @@ def _may_manage(user: User) -> bool:
         return True
     managed = Caller.from_user(user)
     # An empty set means all databases.
-    return bool(managed.databases) and managed.databases <= caller.databases and managed.rights <= caller.rights
+    if not (managed.databases and managed.databases <= caller.databases and managed.rights <= caller.rights):
+        return False
+    return all(_includes_grant(caller.grants.get(name), managed.grants.get(name)) for name in managed.databases)
+
+
+def _includes_grant(own: DatabaseGrant | None, other: DatabaseGrant | None) -> bool:
+    """Return whether a grant opens all that another grant for the same name does. None opens all with that name."""
+    if own is None or other is None:
+        return own is None
+    return set(other.database_ids) <= set(own.database_ids) and (own.pending or not other.pending)
 
 
 def _check_caller_may_manage(user: User) -> None:

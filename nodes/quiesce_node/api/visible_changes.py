@@ -10,11 +10,17 @@ from quiesce_core.schema.security import SECURITY_BASE_CLASSES, find_security_cl
 
 
 def select_visible_changes(
-    values: list[bytes], database: str, schema: CompiledSchema | None, *, closes_security: bool
+    values: list[bytes],
+    database: str,
+    schema: CompiledSchema | None,
+    *,
+    granted_ids: Set[int] | None,
+    closes_security: bool,
 ) -> Iterator[bytes]:
     """Filter encoded changes down to those that a watch of `database` may see.
 
     `schema` is the database's current schema, if it still exists. `closes_security` omits the security classes.
+    Unless `granted_ids` is None, other databases that have had the name are omitted.
     """
     name = database.encode()
     security_names = SECURITY_BASE_CLASSES.union(() if schema is None else schema.security.classes)
@@ -24,6 +30,8 @@ def select_visible_changes(
             continue
         change = Change.FromString(value)
         if change.hidden or database not in (change.database, change.schema.former_name):
+            continue
+        if granted_ids is not None and change.database_id not in granted_ids:
             continue
         _remove_hidden_parts(change)
         had_records = bool(change.clusters)

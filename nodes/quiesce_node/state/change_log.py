@@ -29,6 +29,7 @@ from quiesce_node.state.working import WorkingState, WriteSet
 from quiesce_node.store import keys
 from quiesce_node.store.change_log import CHANGE_KEY, KEYS_END, ChangeKey, ChangeLogState, get_key_after
 from quiesce_node.store.engine import CHANGES, META, RECORDS
+from quiesce_node.store.metadata import StoreState
 
 # The maximum encoding overhead of a `KeyOwnerChange`, in addition to the length of the stored key.
 _KEY_OWNER_BYTES = 24
@@ -244,32 +245,41 @@ def record_command(
     working: WorkingState,
     command: Command,
     position: ChangePosition,
-    databases_before: Mapping[str, CompiledSchema],
+    state_before: StoreState,
     index_entries: Changes,
 ) -> None:
     """Append the effects of a command other than a write to the change log.
 
     This covers accounts, checkpoints, database definitions and DICTIONARY keys. Call it after applying the command to
-    `working`, but before flushing. The change log must be enabled. `databases_before` are the databases before the
-    command, and `index_entries` are the index entries that it modified.
+    `working`, but before flushing. The change log must be enabled. `state_before` is the state before the command,
+    and `index_entries` are the index entries that it modified.
     """
     if command.HasField("change_account"):
-        name = command.change_account.account.user.name
-        account = working.state.accounts.get(name)
-        secret = b"" if account is None else account.SerializeToString(deterministic=True)
-        change = Change(hidden=True, account=AccountChange(name=name, deleted=account is None, secret=secret))
+        change = _build_account_change(working, command.change_account.account.user.name)
         _append_command_change(working, command, position, change)
     if command.HasField("checkpoint"):
         append_event(working, position, LogEvent(checkpoint_log_time_ms=working.state.log_time_ms))
 
     # The state is immutable, so an identical object means that nothing changed.
-    if databases_before is working.state.databases and not index_entries:
+    if state_before.databases is working.state.databases and not index_entries:
         return
-    changes = _build_database_changes(working, databases_before, index_entries)
-    _check_change_size(sum(change.ByteSize() for change in changes))
+    changes = _build_database_changes(working, state_before.databases, index_entries)
     # A database that an import made visible (published) comes last: the one it replaces must give up the name first.
-    for change in sorted(changes, key=lambda change: change.schema.published):
+    changes.sort(key=lambda change: change.schema.published)
+    # A database that has gained or lost its name may have changed grants.
+    if state_before.accounts is not working.state.accounts:
+        for name, account in sorted(working.state.accounts.items()):
+            if account is not state_before.accounts[name]:
+                changes.append(_build_account_change(working, name))
+    _check_change_size(sum(change.ByteSize() for change in changes))
+    for change in changes:
         _append_command_change(working, command, position, change)
+
+
+def _build_account_change(working: WorkingState, name: str) -> Change:
+    account = working.state.accounts.get(name)
+    secret = b"" if account is None else account.SerializeToString(deterministic=True)
+    return Change(hidden=True, account=AccountChange(name=name, deleted=account is None, secret=secret))
 
 
 def _build_database_changes(

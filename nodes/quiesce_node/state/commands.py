@@ -131,11 +131,27 @@ def apply_command(working: WorkingState, command: Command, position: CommandPosi
             )
         # A standby or demoted cluster rejects some commands. Writes make this check themselves.
         roles.check_role_allows(working.state.replication, command)
+        for name in _list_changed_databases(command):
+            databases.check_grant(working.state, command.user, name)
         return _apply_atomically(working, command, kind, position)
     except QuiesceError as error:
         if error.scope is Scope.NODE:
             raise
         return to_failure_outcome(error)
+
+
+def _list_changed_databases(command: Command) -> list[str]:
+    """Return the names of the databases that a command other than a write changes."""
+    names = (
+        command.create_database.name,
+        command.drop_database.name,
+        command.alter_schema.database,
+        command.replace_definition.database,
+        command.publish_database.name,
+        command.publish_database.replaces,
+        command.publish_recovered.new_name,
+    )
+    return [name for name in names if name]
 
 
 def to_failure_outcome(error: QuiesceError) -> Outcome:
@@ -158,7 +174,7 @@ def _log_unexpected_fault(position: CommandPosition, error: Exception) -> Quiesc
 def _apply_atomically(working: WorkingState, command: Command, kind: str | None, position: CommandPosition) -> Outcome:
     """Apply a command other than a write, and record it in the change log. Roll back its changes if it fails."""
     working.set_savepoint()
-    databases_before = working.state.databases
+    state_before = working.state
     try:
         outcome = _dispatch_command(working, command, kind, position)
         # Promoting a standby (`change_role`) modifies database definitions. That is not recorded, because it is not a
@@ -166,7 +182,7 @@ def _apply_atomically(working: WorkingState, command: Command, kind: str | None,
         if working.state.change_log is not None and kind != "change_role":
             # Only these commands modify index entries. They start with a flush, so all pending entries are their own.
             entries = working.pending.families[INDEXES] if kind in _DIRECT_STORE_COMMANDS else {}
-            change_log.record_command(working, command, position.to_change_position(), databases_before, entries)
+            change_log.record_command(working, command, position.to_change_position(), state_before, entries)
         if working.pending.needs_flush:
             # This must be last: a write to the store cannot be rolled back.
             working.flush(commands_done=position.number + 1)
@@ -213,6 +229,7 @@ def _apply_write_command(working: WorkingState, command: Command, position: Comm
         # Checked after the session lookup, so that retrying a write from before a demotion returns its first outcome.
         roles.check_role_allows(working.state.replication, command)
         schema = working.get_schema(request.database)
+        databases.check_grant(working.state, command.user, schema.name)
         write_set = WriteSet(working.pending)
         strict_values = levels.has_strict_values(working.state.level)
         apply_write_request(
@@ -266,9 +283,9 @@ def _dispatch_command(working: WorkingState, command: Command, kind: str | None,
         # The caller has already advanced the log time, which is this command's only purpose.
         return Outcome(done=Done())
     if kind == "create_database":
-        return Outcome(database=databases.create_database(working, command.create_database, index))
+        return Outcome(database=databases.create_database(working, command.create_database, command.user, index))
     if kind == "drop_database":
-        databases.drop_database(working, command.drop_database)
+        databases.drop_database(working, command.drop_database, command.user, index)
         return Outcome(done=Done())
     if kind == "alter_schema":
         database = databases.alter_schema(
@@ -289,12 +306,12 @@ def _dispatch_command(working: WorkingState, command: Command, kind: str | None,
         working.set_diverged(divergence.apply_verification(working.state, command.record_verification, index))
         return Outcome(done=Done())
     if kind == "publish_database":
-        return Outcome(database=databases.publish_database(working, command.publish_database, index))
+        return Outcome(database=databases.publish_database(working, command.publish_database, command.user, index))
     if kind == "set_key_owners":
         recovery.set_key_owners(working, command.set_key_owners)
         return Outcome(done=Done())
     if kind == "publish_recovered":
-        recovery.publish_recovered(working, command.publish_recovered, index)
+        recovery.publish_recovered(working, command.publish_recovered, command.user, index)
         return Outcome(done=Done())
     if kind in ("acquire_lease", "renew_lease", "release_lease"):
         return _apply_maintenance_lease_command(working, command, kind, position)

@@ -1,8 +1,12 @@
 """Applies the commands that create, alter and drop databases, and the steps of online index builds.
 
+A database that gains or loses a name also affects users' grants: see `quiesce_core.schema.grants`.
+
 Most of these commands read the store directly or delete key ranges. They rely on `commands.py` to flush all earlier
 changes before they run, and to flush again immediately after a range deletion.
 """
+
+import copy
 
 from quiesce.errors import (
     DatabaseExists,
@@ -17,7 +21,7 @@ from quiesce.errors import (
 )
 from quiesce.indexing import IndexPlan, plan_index
 from quiesce.internal.v1.database_recovery_pb2 import ReplaceDefinitionRequest
-from quiesce.internal.v1.peer_pb2 import BuildIndex, Failure
+from quiesce.internal.v1.peer_pb2 import Account, BuildIndex, Failure
 from quiesce.limits import DATABASES, DEFINITIONS_BYTES, INDEX_BUILD_BATCH_RECORDS, SCHEMA_CHANGE_WORK
 from quiesce.v1.databases_pb2 import (
     AlterSchemaRequest,
@@ -38,9 +42,19 @@ from quiesce_core.schema.changes import (
     replace_definition,
 )
 from quiesce_core.schema.compiled_schema import CompiledSchema
+from quiesce_core.schema.grants import (
+    bind_grant,
+    build_suspension_error,
+    covers_database,
+    find_grant,
+    get_identity,
+    limit_ids,
+    resolve_grants,
+)
 from quiesce_core.schema.patterns import check_pattern_steps, list_class_patterns, list_new_patterns
 from quiesce_core.schema.security import check_security_unchanged
 from quiesce_core.schema.write_budget import WriteBudget, price_definition
+from quiesce_node.levels import binds_grants
 from quiesce_node.state.change_log import check_dictionary_keys
 from quiesce_node.state.used_ids import remember_used_ids
 from quiesce_node.state.working import WorkingState
@@ -50,12 +64,13 @@ from quiesce_node.store.index_entries import IndexClusters, IndexMigration
 from quiesce_node.store.metadata import StoreState
 
 
-def create_database(working: WorkingState, request: CreateDatabaseRequest, log_index: int) -> Database:
+def create_database(working: WorkingState, request: CreateDatabaseRequest, user: str, log_index: int) -> Database:
     """Create a database, and return its definition. Retrying with the same request id returns the existing database.
 
     Raises:
         DatabaseExists, InvalidDatabaseName: the name is taken or invalid.
         DefinitionTooLarge: there are too many databases.
+        NotAllowed: see `claim_name`.
     """
     name = request.name
     existing = working.state.databases.get(name)
@@ -71,13 +86,15 @@ def create_database(working: WorkingState, request: CreateDatabaseRequest, log_i
     result = build_new_database(name, working.allocate_database_id(), importing=request.importing)
     result.message.request_id = request.request_id
     _check_definition_size(working, result)
+    claim_name(working, result.message, user, log_index)
     return working.get_definition_with_counters(_store_definition(working, result, log_index))
 
 
-def publish_database(working: WorkingState, request: PublishDatabaseRequest, log_index: int) -> Database:
+def publish_database(working: WorkingState, request: PublishDatabaseRequest, user: str, log_index: int) -> Database:
     """Make an imported database available to clients, and return its definition.
 
-    If `request.replaces` specifies an empty database, it is dropped, and the imported database takes over its name.
+    If `request.replaces` specifies an empty database, it is dropped, and the imported database takes over its name
+    and its grants.
 
     Raises:
         UnknownDatabase: there is no database with that name.
@@ -99,19 +116,87 @@ def publish_database(working: WorkingState, request: PublishDatabaseRequest, log
         raise DatabaseImporting(database=replaced.name)
     if any(working.pending.get_record_count(replaced.id, cluster) for cluster in replaced.clusters):
         raise DatabaseNotEmpty(database=replaced.name)
+    release_name(working, replaced, user, log_index)
+    if binds_grants(working.state.level):
+        message.former_ids.extend(limit_ids(get_identity(replaced.definition)))
     remove_database(working, replaced)
     working.remove_database(request.name)
     message.name = replaced.name
     return working.get_definition_with_counters(working.set_database(message))
 
 
-def drop_database(working: WorkingState, request: DropDatabaseRequest) -> None:
-    """Remove a database and all its data.
+def drop_database(working: WorkingState, request: DropDatabaseRequest, user: str, log_index: int) -> None:
+    """Remove a database and all its data, and suspend its grants.
 
     Raises:
         UnknownDatabase: there is no database with that name.
     """
-    remove_database(working, working.get_schema(request.name))
+    schema = working.get_schema(request.name)
+    release_name(working, schema, user, log_index)
+    remove_database(working, schema)
+
+
+def check_grant(state: StoreState, user: str, name: str) -> None:
+    """Raise NotAllowed if a name has passed to a database that the user's grant does not include.
+
+    The leader checks this too, but the command that reused the name may have been ahead in the log. Imports and
+    recoveries also depend on this check, because they run with a daemon's rights.
+    """
+    account = state.accounts.get(user)
+    if account is None or not account.user.grants:
+        return
+    schema = state.databases.get(name)
+    if schema is not None and not covers_database(find_grant(account.user, name), schema.definition):
+        raise build_suspension_error(user, name)
+
+
+def find_granted_ids(state: StoreState, user: str, name: str) -> set[int] | None:
+    """Return the ids of the databases that a user may use under a name, or None if the user has no grant for it."""
+    account = state.accounts.get(user)
+    grant = (
+        None if account is None else find_grant(resolve_grants(account.user, state.databases, state.level.level), name)
+    )
+    return None if grant is None else set(grant.database_ids)
+
+
+def release_name(working: WorkingState, schema: CompiledSchema, user: str, log_index: int) -> None:
+    """Bind all grants for a database to its identity, because `user` is about to take its name away."""
+    # No client has seen a hidden database, so a failed import leaves the grants for its name pending.
+    if schema.importing or not binds_grants(working.state.level):
+        return
+    for name, account in sorted(working.state.accounts.items()):
+        is_listed = schema.name in account.user.databases
+        if is_listed and covers_database(find_grant(account.user, schema.name), schema.definition):
+            changed = copy.deepcopy(account)
+            bind_grant(changed.user, schema.name, get_identity(schema.definition)).may_recreate = name == user
+            _update_account(working, changed, log_index)
+
+
+def claim_name(working: WorkingState, database: Database, user: str, log_index: int) -> None:
+    """Check that a user may give a free name to a database. One who has dropped its predecessor keeps access.
+
+    Raises:
+        NotAllowed: the user's grant is suspended, and another user dropped the database or is waiting for the name.
+    """
+    account = working.state.accounts.get(user)
+    grant = None if account is None else find_grant(account.user, database.name)
+    if account is None or grant is None or covers_database(grant, database):
+        return
+    is_promised_to_others = any(
+        database.name in other.user.databases and covers_database(find_grant(other.user, database.name), database)
+        for other in working.state.accounts.values()
+    )
+    if not grant.may_recreate or is_promised_to_others:
+        raise build_suspension_error(user, database.name)
+    changed = copy.deepcopy(account)
+    bind_grant(changed.user, database.name, get_identity(database))
+    _update_account(working, changed, log_index)
+
+
+def _update_account(working: WorkingState, account: Account, log_index: int) -> None:
+    # Raise the version, so that a concurrent login cannot write back the old grants.
+    account.version = max(log_index, account.version + 1)
+    working.set_account(account.user.name, account)
 
 
 def remove_database(working: WorkingState, schema: CompiledSchema) -> None:

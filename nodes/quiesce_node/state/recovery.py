@@ -4,6 +4,7 @@ Until it is published, the database is hidden from clients and is loaded in the 
 core/quiesce_core/recovery/database.py.
 """
 
+import copy
 import functools
 
 from quiesce.errors import (
@@ -20,13 +21,16 @@ from quiesce.v1.databases_pb2 import Database, DatabaseState
 from quiesce.v1.records_pb2 import RecordKind
 from quiesce_core.schema.changes import check_database_name
 from quiesce_core.schema.compiled_schema import CompiledSchema
+from quiesce_core.schema.grants import find_grant, get_identity, limit_ids
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.schema.write_budget import ClassPrices, WriteBudget
 from quiesce_core.snapshot.checksums import EMPTY_CHECKSUM, RecordTally, describe_differences
-from quiesce_node.state import used_ids
+from quiesce_node.levels import binds_grants
+from quiesce_node.state import databases, used_ids
 from quiesce_node.state.working import WorkingState
 from quiesce_node.store import keys
 from quiesce_node.store.engine import INDEXES, META
+from quiesce_node.store.metadata import StoreState
 
 
 def set_key_owners(working: WorkingState, request: SetKeyOwnersRequest) -> None:
@@ -97,7 +101,7 @@ def _list_record_keys(
     return build_index_entries(index, values, plan.field_positions, rid, location)
 
 
-def publish_recovered(working: WorkingState, request: PublishRecoveredRequest, log_index: int) -> None:
+def publish_recovered(working: WorkingState, request: PublishRecoveredRequest, user: str, log_index: int) -> None:
     """Verify a recovered database, and make it available as `request.new_name`. The caller must flush first.
 
     If the name is taken and `request.replaced_name` is set, the existing database is renamed in the same command.
@@ -106,17 +110,48 @@ def publish_recovered(working: WorkingState, request: PublishRecoveredRequest, l
         UnknownDatabase, DatabaseNotImporting: there is no such hidden database.
         InvalidDatabaseName, DatabaseExists, DatabaseImporting: a name is invalid or taken.
         RecoveredDatabaseDiffers: the record counts or checksums do not match the snapshot.
+        NotAllowed: see `claim_name`.
     """
     schema = _get_hidden_schema(working, request.database)
     _check_records(working, schema, request)
     used_ids.skip_used_ids(working, schema, request.new_name, request.source)
+    definition = copy.deepcopy(schema.definition)
+    if binds_grants(working.state.level):
+        _inherit_identity(definition, working.state, request, user)
     replaced = working.state.databases.get(request.new_name)
     if replaced is not None and request.replaced_name:
         if replaced.importing:
             raise DatabaseImporting(database=replaced.name)
         used_ids.remember_used_ids(working, replaced)
-        _put_into_service(working, replaced, request.replaced_name, log_index)
-    _put_into_service(working, schema, request.new_name, log_index)
+        databases.release_name(working, replaced, user, log_index)
+        _put_into_service(working, replaced.definition, request.replaced_name, log_index)
+    published = _put_into_service(working, definition, request.new_name, log_index)
+    databases.claim_name(working, published.definition, user, log_index)
+
+
+def _inherit_identity(definition: Database, state: StoreState, request: PublishRecoveredRequest, user: str) -> None:
+    """Record in a recovered database's definition which databases it continues, so that their grants apply to it."""
+    name = request.new_name
+    source_ids = {request.source.database_id, *request.source_former_ids} - {0}
+    # An uploaded file can claim any id, which would open the backups of that database to its uploader.
+    if (own_ids := databases.find_granted_ids(state, user, request.source.name)) is not None:
+        source_ids &= own_ids
+
+    # Under another name, the result is only a copy, unless a database that was replaced gets its name back.
+    grants = filter(None, (find_grant(other.user, name) for other in state.accounts.values()))
+    had_name = request.source.name == name or any(source_ids.intersection(grant.database_ids) for grant in grants)
+    former_ids = set(source_ids) if had_name else set()
+    if source_ids and not had_name:
+        definition.copy_of = min(source_ids)
+
+    if (replaced := state.databases.get(name)) is not None:
+        replaced_ids = get_identity(replaced.definition)
+        is_same_source = bool(source_ids & {*replaced_ids, replaced.definition.copy_of})
+        # Data from another cluster has no identity here, so it becomes the new content of the replaced database.
+        if is_same_source or not source_ids:
+            former_ids |= replaced_ids
+            definition.copy_of = definition.copy_of or replaced.definition.copy_of
+    definition.former_ids.extend(limit_ids(former_ids))
 
 
 def _get_hidden_schema(working: WorkingState, name: str) -> CompiledSchema:
@@ -141,15 +176,15 @@ def _check_records(working: WorkingState, schema: CompiledSchema, request: Publi
         raise RecoveredDatabaseDiffers(detail=difference)
 
 
-def _put_into_service(working: WorkingState, schema: CompiledSchema, name: str, log_index: int) -> None:
+def _put_into_service(working: WorkingState, definition: Database, name: str, log_index: int) -> CompiledSchema:
     """Rename a database and set it online. No records move, because their keys contain the database id."""
     check_database_name(name)
-    if name in working.state.databases or SYSTEM in (name, schema.name):
-        raise DatabaseExists(database=SYSTEM if schema.name == SYSTEM else name)
+    if name in working.state.databases or SYSTEM in (name, definition.name):
+        raise DatabaseExists(database=SYSTEM if definition.name == SYSTEM else name)
     message = Database()
-    message.CopyFrom(schema.definition)
+    message.CopyFrom(definition)
     message.name = name
     message.state = DatabaseState.DATABASE_STATE_ONLINE
     message.changed_at = log_index
-    working.remove_database(schema.name)
-    working.set_database(message)
+    working.remove_database(definition.name)
+    return working.set_database(message)

@@ -133,10 +133,13 @@ def _apply_commands(working: WorkingState, changes: Sequence[Change], log_index:
 
         if is_definition:
             for change in command_changes:
-                _apply_definition(working, change, log_index)
+                if change.HasField("account"):
+                    _apply_account(working, change.account, log_index)
+                else:
+                    _apply_definition(working, change, log_index)
             follows_definition = True
         elif len(command_changes) > 1:
-            # Only a definition command can produce several changes, one per affected database.
+            # Only a definition command can produce several changes, one per affected database or account.
             raise _build_mismatch_error(first_change, "its command unexpectedly contains several changes")
         elif first_change.HasField("account"):
             _apply_account(working, first_change.account, log_index)
@@ -338,6 +341,10 @@ def _apply_definition(working: WorkingState, change: Change, log_index: int) -> 
     Raises:
         StandbyStopped: the standby's databases or record counts do not match the primary's.
     """
+    loses_name = change.schema.dropped or change.schema.former_name
+    if loses_name and not working.state.replication.source.with_users:
+        # This standby has users of its own, whose grants the primary cannot suspend.
+        databases.release_name(working, _get_schema(working, change), "", log_index)
     if change.schema.dropped:
         databases.remove_database(working, _get_schema(working, change))
         return

@@ -327,9 +327,7 @@ class BackupHistory:
         self._tick()
         index = cluster.store.index
         lineage = cluster.lineage
-        change_log.record_command(
-            cluster, Command(checkpoint={}), ChangePosition(index, 0), cluster.state.databases, {}
-        )
+        change_log.record_command(cluster, Command(checkpoint={}), ChangePosition(index, 0), cluster.state, {})
         snapshot_id = build_snapshot_id(self.true_ms + self.archiver_error_ms, self.true_ms - START_MS)
         draft, _ = take_snapshot(
             cluster.store, self.first.repository, snapshot_id, cluster_id=lineage.cluster_id, publish=False

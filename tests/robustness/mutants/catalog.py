@@ -634,6 +634,13 @@ self.store.commit(self.pending.drain_to_batch(), state)
         changes={"not actual.encrypted and not allow_plain and needs_encryption(location)": "False"},
     ),
     Mutant(
+        "a-grant-follows-the-name",
+        breaks="the users of a dropped database read the next customer's database with that name",
+        kill="pytest tests/integration/core/recovery/test_grants.py -k future_name",
+        where="quiesce_node.state.databases:drop_database",
+        changes={"release_name(working, schema, user, log_index)": "pass"},
+    ),
+    Mutant(
         "readiness-returns-at-once",
         breaks="a node on a marginal link flaps in and out of the rotation",
         kill="pytest tests/unit/nodes/serving/test_readiness.py -k stayed_on_time",

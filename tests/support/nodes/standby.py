@@ -24,11 +24,11 @@ def promote(*, forced: bool = False) -> Command:
 class StandbyReplica(Replica):
     """It begins with a new snapshot. The first database of the primary must be `system`, as in a real cluster."""
 
-    def __init__(self, directory: Path, primary: ArchivedReplica) -> None:
+    def __init__(self, directory: Path, primary: ArchivedReplica, *, with_users: bool = True) -> None:
         self.primary = primary
         primary.back_up(directory.name)
         primary.write_file()
-        source = StandbySource(cluster_id="c1", timeline_id="c1", with_users=True)
+        source = StandbySource(cluster_id="c1", timeline_id="c1", with_users=with_users)
         restore_node(directory, primary.repository, directory.name, 1, "c2", {1: "127.0.0.1:1"}, standby=source)
         super().__init__(directory)
 

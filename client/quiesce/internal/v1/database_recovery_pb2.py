@@ -27,7 +27,7 @@ from quiesce.v1 import changes_pb2 as quiesce_dot_v1_dot_changes__pb2
 from quiesce.v1 import databases_pb2 as quiesce_dot_v1_dot_databases__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n+quiesce/internal/v1/database_recovery.proto\x12\x13quiesce.internal.v1\x1a\x17quiesce/v1/access.proto\x1a\x18quiesce/v1/changes.proto\x1a\x1aquiesce/v1/databases.proto\"\xc5\x01\n\x13SetKeyOwnersRequest\x12\x10\n\x08\x64\x61tabase\x18\x01 \x01(\t\x12\x12\n\nindex_name\x18\x02 \x01(\t\x12>\n\x06owners\x18\x03 \x03(\x0b\x32..quiesce.internal.v1.SetKeyOwnersRequest.Owner\x1aH\n\x05Owner\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x14\n\x07\x63luster\x18\x02 \x01(\rH\x00\x88\x01\x01\x12\x10\n\x08position\x18\x03 \x01(\x04\x42\n\n\x08_cluster\"\x16\n\x14SetKeyOwnersResponse\"\x84\x02\n\x17PublishRecoveredRequest\x12\x10\n\x08\x64\x61tabase\x18\x01 \x01(\t\x12\x10\n\x08new_name\x18\x02 \x01(\t\x12\x15\n\rreplaced_name\x18\x03 \x01(\t\x12,\n\x06source\x18\x04 \x01(\x0b\x32\x1c.quiesce.internal.v1.UsedIds\x12\x43\n\x07tallies\x18\x05 \x03(\x0b\x32\x32.quiesce.internal.v1.PublishRecoveredRequest.Tally\x1a;\n\x05Tally\x12\x0f\n\x07\x63luster\x18\x01 \x01(\r\x12\x0f\n\x07records\x18\x02 \x01(\x04\x12\x10\n\x08\x63hecksum\x18\x03 \x01(\x0c\"\x1a\n\x18PublishRecoveredResponse\"\xe3\x01\n\x18ReplaceDefinitionRequest\x12\x10\n\x08\x64\x61tabase\x18\x01 \x01(\t\x12\x31\n\x13\x65xpected_definition\x18\x02 \x01(\x0b\x32\x14.quiesce.v1.Database\x12(\n\ndefinition\x18\x03 \x01(\x0b\x32\x14.quiesce.v1.Database\x12\x14\n\x0cstatement_id\x18\x04 \x01(\x06\x12\x0e\n\x06undoes\x18\x05 \x03(\x06\x12\x32\n\rundoes_period\x18\x06 \x01(\x0b\x32\x1b.quiesce.v1.StatementPeriod\"\x1b\n\x19ReplaceDefinitionResponse\"\xc1\x01\n\x07UsedIds\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x13\n\x0b\x64\x61tabase_id\x18\x02 \x01(\r\x12\x14\n\x0cnext_cluster\x18\x03 \x01(\r\x12G\n\x0enext_positions\x18\x04 \x03(\x0b\x32/.quiesce.internal.v1.UsedIds.NextPositionsEntry\x1a\x34\n\x12NextPositionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x32\xf4\x02\n\x10\x44\x61tabaseRecovery\x12l\n\x0cSetKeyOwners\x12(.quiesce.internal.v1.SetKeyOwnersRequest\x1a).quiesce.internal.v1.SetKeyOwnersResponse\"\x07\x90\x02\x02\xc8\xa5\x19\r\x12x\n\x10PublishRecovered\x12,.quiesce.internal.v1.PublishRecoveredRequest\x1a-.quiesce.internal.v1.PublishRecoveredResponse\"\x07\x90\x02\x02\xc8\xa5\x19\r\x12x\n\x11ReplaceDefinition\x12-.quiesce.internal.v1.ReplaceDefinitionRequest\x1a..quiesce.internal.v1.ReplaceDefinitionResponse\"\x04\xc8\xa5\x19\rBZ\n\x13quiesce.internal.v1B\x15\x44\x61tabaseRecoveryProtoP\x01Z*example.com/quiesce/internal/v1;internalv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n+quiesce/internal/v1/database_recovery.proto\x12\x13quiesce.internal.v1\x1a\x17quiesce/v1/access.proto\x1a\x18quiesce/v1/changes.proto\x1a\x1aquiesce/v1/databases.proto\"\xc5\x01\n\x13SetKeyOwnersRequest\x12\x10\n\x08\x64\x61tabase\x18\x01 \x01(\t\x12\x12\n\nindex_name\x18\x02 \x01(\t\x12>\n\x06owners\x18\x03 \x03(\x0b\x32..quiesce.internal.v1.SetKeyOwnersRequest.Owner\x1aH\n\x05Owner\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x14\n\x07\x63luster\x18\x02 \x01(\rH\x00\x88\x01\x01\x12\x10\n\x08position\x18\x03 \x01(\x04\x42\n\n\x08_cluster\"\x16\n\x14SetKeyOwnersResponse\"\x9f\x02\n\x17PublishRecoveredRequest\x12\x10\n\x08\x64\x61tabase\x18\x01 \x01(\t\x12\x10\n\x08new_name\x18\x02 \x01(\t\x12\x15\n\rreplaced_name\x18\x03 \x01(\t\x12,\n\x06source\x18\x04 \x01(\x0b\x32\x1c.quiesce.internal.v1.UsedIds\x12\x43\n\x07tallies\x18\x05 \x03(\x0b\x32\x32.quiesce.internal.v1.PublishRecoveredRequest.Tally\x12\x19\n\x11source_former_ids\x18\x06 \x03(\r\x1a;\n\x05Tally\x12\x0f\n\x07\x63luster\x18\x01 \x01(\r\x12\x0f\n\x07records\x18\x02 \x01(\x04\x12\x10\n\x08\x63hecksum\x18\x03 \x01(\x0c\"\x1a\n\x18PublishRecoveredResponse\"\xe3\x01\n\x18ReplaceDefinitionRequest\x12\x10\n\x08\x64\x61tabase\x18\x01 \x01(\t\x12\x31\n\x13\x65xpected_definition\x18\x02 \x01(\x0b\x32\x14.quiesce.v1.Database\x12(\n\ndefinition\x18\x03 \x01(\x0b\x32\x14.quiesce.v1.Database\x12\x14\n\x0cstatement_id\x18\x04 \x01(\x06\x12\x0e\n\x06undoes\x18\x05 \x03(\x06\x12\x32\n\rundoes_period\x18\x06 \x01(\x0b\x32\x1b.quiesce.v1.StatementPeriod\"\x1b\n\x19ReplaceDefinitionResponse\"\xc1\x01\n\x07UsedIds\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x13\n\x0b\x64\x61tabase_id\x18\x02 \x01(\r\x12\x14\n\x0cnext_cluster\x18\x03 \x01(\r\x12G\n\x0enext_positions\x18\x04 \x03(\x0b\x32/.quiesce.internal.v1.UsedIds.NextPositionsEntry\x1a\x34\n\x12NextPositionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x32\xf4\x02\n\x10\x44\x61tabaseRecovery\x12l\n\x0cSetKeyOwners\x12(.quiesce.internal.v1.SetKeyOwnersRequest\x1a).quiesce.internal.v1.SetKeyOwnersResponse\"\x07\x90\x02\x02\xc8\xa5\x19\r\x12x\n\x10PublishRecovered\x12,.quiesce.internal.v1.PublishRecoveredRequest\x1a-.quiesce.internal.v1.PublishRecoveredResponse\"\x07\x90\x02\x02\xc8\xa5\x19\r\x12x\n\x11ReplaceDefinition\x12-.quiesce.internal.v1.ReplaceDefinitionRequest\x1a..quiesce.internal.v1.ReplaceDefinitionResponse\"\x04\xc8\xa5\x19\rBZ\n\x13quiesce.internal.v1B\x15\x44\x61tabaseRecoveryProtoP\x01Z*example.com/quiesce/internal/v1;internalv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -50,19 +50,19 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_SETKEYOWNERSRESPONSE']._serialized_start=347
   _globals['_SETKEYOWNERSRESPONSE']._serialized_end=369
   _globals['_PUBLISHRECOVEREDREQUEST']._serialized_start=372
-  _globals['_PUBLISHRECOVEREDREQUEST']._serialized_end=632
-  _globals['_PUBLISHRECOVEREDREQUEST_TALLY']._serialized_start=573
-  _globals['_PUBLISHRECOVEREDREQUEST_TALLY']._serialized_end=632
-  _globals['_PUBLISHRECOVEREDRESPONSE']._serialized_start=634
-  _globals['_PUBLISHRECOVEREDRESPONSE']._serialized_end=660
-  _globals['_REPLACEDEFINITIONREQUEST']._serialized_start=663
-  _globals['_REPLACEDEFINITIONREQUEST']._serialized_end=890
-  _globals['_REPLACEDEFINITIONRESPONSE']._serialized_start=892
-  _globals['_REPLACEDEFINITIONRESPONSE']._serialized_end=919
-  _globals['_USEDIDS']._serialized_start=922
-  _globals['_USEDIDS']._serialized_end=1115
-  _globals['_USEDIDS_NEXTPOSITIONSENTRY']._serialized_start=1063
-  _globals['_USEDIDS_NEXTPOSITIONSENTRY']._serialized_end=1115
-  _globals['_DATABASERECOVERY']._serialized_start=1118
-  _globals['_DATABASERECOVERY']._serialized_end=1490
+  _globals['_PUBLISHRECOVEREDREQUEST']._serialized_end=659
+  _globals['_PUBLISHRECOVEREDREQUEST_TALLY']._serialized_start=600
+  _globals['_PUBLISHRECOVEREDREQUEST_TALLY']._serialized_end=659
+  _globals['_PUBLISHRECOVEREDRESPONSE']._serialized_start=661
+  _globals['_PUBLISHRECOVEREDRESPONSE']._serialized_end=687
+  _globals['_REPLACEDEFINITIONREQUEST']._serialized_start=690
+  _globals['_REPLACEDEFINITIONREQUEST']._serialized_end=917
+  _globals['_REPLACEDEFINITIONRESPONSE']._serialized_start=919
+  _globals['_REPLACEDEFINITIONRESPONSE']._serialized_end=946
+  _globals['_USEDIDS']._serialized_start=949
+  _globals['_USEDIDS']._serialized_end=1142
+  _globals['_USEDIDS_NEXTPOSITIONSENTRY']._serialized_start=1090
+  _globals['_USEDIDS_NEXTPOSITIONSENTRY']._serialized_end=1142
+  _globals['_DATABASERECOVERY']._serialized_start=1145
+  _globals['_DATABASERECOVERY']._serialized_end=1517
 # @@protoc_insertion_point(module_scope)

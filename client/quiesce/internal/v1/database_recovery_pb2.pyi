@@ -121,6 +121,7 @@ class PublishRecoveredRequest(_message.Message):
     REPLACED_NAME_FIELD_NUMBER: _builtins.int
     SOURCE_FIELD_NUMBER: _builtins.int
     TALLIES_FIELD_NUMBER: _builtins.int
+    SOURCE_FORMER_IDS_FIELD_NUMBER: _builtins.int
     database: _builtins.str
     """The current name of the hidden database, and its final name."""
     new_name: _builtins.str
@@ -138,6 +139,10 @@ class PublishRecoveredRequest(_message.Message):
     def tallies(self) -> _containers.RepeatedCompositeFieldContainer[Global___PublishRecoveredRequest.Tally]:
         """The expected record count and checksum of each record cluster. Unlisted record clusters must be empty."""
 
+    @_builtins.property
+    def source_former_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The `former_ids` of the database in the snapshot. Empty if `source.database_id` is 0. Needs cluster level 6."""
+
     def __init__(
         self,
         *,
@@ -146,10 +151,11 @@ class PublishRecoveredRequest(_message.Message):
         replaced_name: _builtins.str = ...,
         source: Global___UsedIds | None = ...,
         tallies: _abc.Iterable[Global___PublishRecoveredRequest.Tally] | None = ...,
+        source_former_ids: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "new_name", b"new_name", "replaced_name", b"replaced_name", "source", b"source", "tallies", b"tallies"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "new_name", b"new_name", "replaced_name", b"replaced_name", "source", b"source", "source_former_ids", b"source_former_ids", "tallies", b"tallies"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

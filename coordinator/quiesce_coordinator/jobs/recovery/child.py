@@ -37,14 +37,17 @@ from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.database import recover_database
 from quiesce_core.recovery.part import recover_part
 from quiesce_core.recovery.undo import undo_statement
+from quiesce_core.recovery.undo_selection import get_database_id
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.snapshots.names import find_snapshot_id
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.repository.snapshots.snapshot_file import open_snapshot_file
 from quiesce_core.repository.storage.link import report_bucket_waits
 from quiesce_core.schema.bodies import validate_and_read_class
+from quiesce_core.schema.grants import build_suspension_error
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.daemon_client import DaemonClient
+from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import LATEST
 
 
@@ -138,6 +141,27 @@ def _validate_documents(point: RecoveryPoint, name: str, attempt: RecoveryAttemp
             raise point.repository.build_damage_error(f"{rid} of database {name}", error.fields["detail"]) from None
 
 
+async def _authorize_source(client: DaemonClient, point: RecoveryPoint, job: Job) -> int:
+    """Return the id of the database to recover, or 0 if it has none in this cluster.
+
+    Raises:
+        NotAllowed: the requester's grant is for another database with that name.
+    """
+    request = job.recovery.request
+    if request.HasField("undo"):
+        # The search for the statements has considered only the requester's databases.
+        return get_database_id(request.undo.resolved)
+    source = next((database for database in point.manifest.databases if database.name == request.database), None)
+    if source is None:
+        return 0  # the engine reports this
+    lineage = Lineage.from_member_list((await client.admin.members()).proto)
+    source_id = source.id if lineage.includes(point.manifest) else 0
+    # Whoever uploads a file has its data already.
+    if job.recovery.HasField("grant") and not request.upload_id and source_id not in job.recovery.grant.database_ids:
+        raise build_suspension_error(job.user, request.database)
+    return source_id
+
+
 async def _run_engine(task: RecoveryTask, job: Job, parent: Parent[JobProgress]) -> RecoveryReport:
     """Open the recovery point, and run the engine for an undo, a partial recovery or a whole database."""
     request = job.recovery.request
@@ -148,6 +172,9 @@ async def _run_engine(task: RecoveryTask, job: Job, parent: Parent[JobProgress])
             point = await asyncio.to_thread(_open_point, task.source, request, attempt)
             # For an uploaded file, the coordinator could not resolve the snapshot id, because it never opens the file.
             request.snapshot_id = point.manifest.snapshot_id
+            source_id = await _authorize_source(client, point, job)
+            if not request.dry_run:
+                parent.report(JobProgress(job=Job(recovery=Recovery(source_database_id=source_id))))
             if request.HasField("undo"):
                 return await undo_statement(client, point, request, attempt)
             recover = recover_part if request.HasField("selection") else recover_database

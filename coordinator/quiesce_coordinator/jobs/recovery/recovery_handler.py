@@ -54,6 +54,7 @@ from quiesce_core.recovery.hidden import (
     list_hidden_names,
     settle_attempts,
 )
+from quiesce_core.server.access import get_caller_grant
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.server.shares import PRINCIPAL, SOLE_USER, AdmissionController, Pool, Slot
 from quiesce_core.snapshot.lineage import Lineage
@@ -89,6 +90,9 @@ class RecoveryHandler(JobHandler):
         if request.expected_cluster_id not in ("", lineage.cluster_id):
             raise WrongCluster(actual=lineage.cluster_id, expected=request.expected_cluster_id)
         await self.processes.choose_snapshot(request, lineage, job.user)
+        # Only the child process finds out which database had the name, because it reads the archived changes.
+        if (grant := get_caller_grant(request.database)) is not None:
+            job.recovery.grant.CopyFrom(grant)
         job.id = "" if request.dry_run else RECOVERY_ID_PREFIX + generate_id()
 
     def admit(self, job: Job, jobs: Sequence[Job]) -> None:

@@ -183,15 +183,22 @@ class StatementFilter:
     min_records: int = 0
     # Returns the lower-case names of the subclasses that `class_name` had at the time of a statement.
     list_subclasses: Callable[[ArchivedStatement], frozenset[str]] | None = None
+    # If set, only the databases with these ids match.
+    database_ids: Collection[int] | None = None
 
     def matches(self, statement: ArchivedStatement) -> bool:
-        """Return whether a statement matches all criteria except database and user, which the caller checks."""
+        """Return whether a statement matches all criteria except `database` and `user`, which the caller checks."""
         return (
             statement.records >= self.min_records
+            and self.includes_id(statement.database_id)
             and not self.period.begins_after(statement.end, statement.last_ms)
             and not self.period.ends_before(statement.begin, statement.first_ms)
             and (not self.class_name or self._changes_class(statement))
         )
+
+    def includes_id(self, database_id: int) -> bool:
+        """Return whether a database id matches."""
+        return self.database_ids is None or database_id in self.database_ids
 
     def _changes_class(self, statement: ArchivedStatement) -> bool:
         changed = set(map(to_lower_case, statement.classes))

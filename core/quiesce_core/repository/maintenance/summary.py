@@ -199,14 +199,15 @@ def read_snapshot_details(
     )
 
 
-def summarise_for_reader(manifest: Manifest, may_read: Callable[[str], bool] | None) -> ReadableSnapshot:
-    """Return the summary that a reader may see. `may_read` filters the database names; None lists them all."""
+def summarise_for_reader(manifest: Manifest, may_read: Callable[[str, int], bool] | None) -> ReadableSnapshot:
+    """Return the summary that a reader may see. `may_read` filters the databases by name and id; None lists all."""
+    readable = [database for database in manifest.databases if may_read is None or may_read(database.name, database.id)]
     return ReadableSnapshot(
         id=manifest.snapshot_id,
         log_position=node_pb2.CheckpointPosition(**msgspec.structs.asdict(manifest.log_position)),
         cluster_id=manifest.cluster_id,
         cluster_name=manifest.cluster_name,
-        databases=filter(may_read, (database.name for database in manifest.databases)),
+        databases=[database.name for database in readable],
         complete=manifest.complete,
         requested_by=manifest.requester,
         label=manifest.label,

@@ -3,12 +3,15 @@
 from quiesce.errors import DamagedObject, InvalidRequest
 from quiesce.internal.v1.peer_pb2 import Account
 from quiesce.records.changes import ChangePosition
+from quiesce.v1.databases_pb2 import Database
 from quiesce.v1.node_pb2 import RestoreExclusions
+from quiesce.v1.users_pb2 import User
 from quiesce_core.repository.repository import ObjectListing, Repository
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.repository.snapshots.users import read_changed_accounts
 from quiesce_core.repository.storage import storage
-from quiesce_core.snapshot.manifest import Manifest
+from quiesce_core.schema.grants import GRANT_LEVEL, bind_grant, covers_database, find_grant, get_identity
+from quiesce_core.snapshot.manifest import DatabaseSummary, Manifest
 
 
 def check_restorable(
@@ -65,10 +68,27 @@ def read_restored_accounts(point: RecoveryPoint, exclusions: RestoreExclusions) 
     if exclusions.users:
         return [], point.manifest
     try:
-        return read_changed_accounts(point.repository, point.manifest, point.account_changes)
+        accounts, manifest = read_changed_accounts(point.repository, point.manifest, point.account_changes)
     except DamagedObject as damage:
         detail = (
             f"{damage.fields['detail']}. As a result, the users cannot be restored. "
             "Add `exclude_users=True` to restore only the databases"
         )
         raise DamagedObject(**{**damage.fields, "detail": detail}) from damage
+    for database in manifest.databases:
+        if database.name in exclusions.databases and manifest.source.level >= GRANT_LEVEL:
+            users = [account.user for account in accounts if database.name in account.user.databases]
+            _suspend_grants(users, point, database)
+    return accounts, manifest
+
+
+def _suspend_grants(users: list[User], point: RecoveryPoint, database: DatabaseSummary) -> None:
+    """Bind the grants for a database that a restore leaves out, as a drop does, so that they follow no successor."""
+    try:
+        definition = point.open_database(database.name).definition
+    except DamagedObject:
+        # Damage is the usual reason to leave a database out.
+        definition = Database(id=database.id)
+    for user in users:
+        if covers_database(find_grant(user, database.name), definition):
+            bind_grant(user, database.name, get_identity(definition))

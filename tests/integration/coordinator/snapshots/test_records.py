@@ -243,6 +243,27 @@ async def test_user_learns_nothing_about_other_databases(site: ServedRepositorie
     assert [database.name for database in decode_manifest(opened.manifest).databases] == ["world"]
 
 
+async def test_grant_opens_only_the_backups_of_its_own_database(site: ServedRepositories) -> None:
+    [world_id] = (database.id for database in site.repository.read_manifest("s1").databases if database.name == "world")
+
+    async def log_in_and_list(database_id: int) -> list[str]:
+        user = User(roles=[ROLE_READER, ROLE_OPERATOR], databases=["world"])
+        user.grants.add(database="world", database_ids=[database_id])
+        CALLER.set(Caller.from_user(user))
+        listed = await site.service.List(messages.ListReadableSnapshotsRequest(), NO_CONTEXT)
+        return [snapshot.id for snapshot in listed.snapshots]
+
+    assert "s1" in await log_in_and_list(world_id)
+    assert (await site.get("s1")).records
+    # Another cluster has given the same id to an unrelated database.
+    site.repository.publish_manifest(replace(site.repository.read_manifest("s1"), snapshot_id="s9", cluster_id="c9"))
+    with pytest.raises(NotAllowed, match="another one with that name"):
+        await site.get("s9")
+    assert await log_in_and_list(world_id + 100) == []
+    with pytest.raises(NotAllowed, match="another one with that name"):
+        await site.get("s1")
+
+
 async def test_hanging_repository_keeps_its_slots_and_delays_no_other(
     site: ServedRepositories, monkeypatch: pytest.MonkeyPatch
 ) -> None:

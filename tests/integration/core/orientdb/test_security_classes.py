@@ -249,7 +249,7 @@ def test_watch_omits_security_classes_even_after_a_drop(cluster: InProcessCluste
         store = cluster.replica.state.store
         values = [change.SerializeToString() for change in read_changes(store)]
         schema = store.state.databases.get("shop")
-        visible = select_visible_changes(values, "shop", schema, closes_security=closes_security)
+        visible = select_visible_changes(values, "shop", schema, granted_ids=None, closes_security=closes_security)
         return str(list(map(Change.FromString, visible)))
 
     # These changes were written below level 6, so they are recognized by their class.

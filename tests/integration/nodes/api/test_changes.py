@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from dev.harness.waiting import async_until
 from quiesce.client import WatchEvent
 from quiesce.errors import (
     ChangeLogOff,
@@ -30,6 +31,7 @@ from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.v1 import changes_pb2_grpc, node_pb2, node_pb2_grpc
 from quiesce.v1 import databases_pb2 as db
 from quiesce.v1.changes_pb2 import WatchRequest, WatchResponse
+from quiesce_core.server.access import CALLER, Caller
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import AdmissionController
@@ -353,6 +355,23 @@ async def test_invalid_watch_requests_get_typed_errors(replica: LoggingReplica, 
     replica.apply_ok(set_change_log())
     with pytest.raises(ChangesTrimmed):
         await take(people.watch(after=token), 1)
+
+
+async def test_watch_from_an_old_token_omits_the_previous_database_with_that_name(
+    replica: LoggingReplica, nodes: list[WatchedNode]
+) -> None:
+    request = WatchRequest(database="people", after=token_of(replica).to_message())
+    replica.apply_ok(write(create("Person", name="old secret")), command(drop_database={"name": "people"}))
+    replica.apply_ok(new_database(), alter(new_class("Person")), write(create("Person", name="new secret")))
+    grant = {"database": "people", "database_ids": [replica.state.store.state.databases["people"].id]}
+    user = {"name": "new", "databases": ["people"], "grants": [grant]}
+    replica.apply_ok(command(change_account={"account": {"user": user}}))
+    CALLER.set(Caller("new", frozenset()))
+    call = FakeCallContext()
+    watch = asyncio.create_task(nodes[0].service.Watch(request, call))
+    await async_until(lambda: b"new secret" in b"".join(call.written))
+    watch.cancel()
+    assert b"old secret" not in b"".join(call.written)
 
 
 @pytest.mark.parametrize("max_watches", [1])

@@ -27,6 +27,7 @@ from quiesce.v1.access_pb2 import RIGHT_BACKUP, RIGHT_MONITOR, RIGHT_READ, RIGHT
 from quiesce.v1.databases_pb2 import DATABASE_STATE_IMPORTING
 from quiesce.v1.jobs_pb2 import JOB_KIND_RECOVERY, JOB_STATE_SUCCEEDED, Job, JobProgress
 from quiesce.v1.recovery_job_pb2 import RecoverRequest, Recovery
+from quiesce.v1.users_pb2 import DatabaseGrant
 from quiesce_coordinator.api.jobs import JobsService
 from quiesce_coordinator.api.recoveries import RecoveriesService
 from quiesce_coordinator.cluster_state.job_store import MAX_ENDED_JOBS
@@ -352,6 +353,22 @@ async def test_only_readers_see_values_of_records(may_read: bool) -> None:
     assert await list_jobs(service) == []
     with pytest.raises(UnknownJob):
         await service.Get(jobs_pb2.JobRequest(job_id=job.id), NO_CONTEXT)
+
+
+async def test_job_is_hidden_from_users_of_another_database_with_the_same_name() -> None:
+    def log_in(name: str, database_id: int) -> None:
+        grants = {request.database: DatabaseGrant(database_ids=[database_id])}
+        CALLER.set(Caller(name, frozenset({RIGHT_MONITOR}), frozenset(grants), grants=grants))
+
+    world = ScriptedRecoveries()
+    service, _ = await world.start_coordinator()
+    call = call_run(service, selection=PART)
+    await world.direct(1, Recovery(source_database_id=7), SUCCESS)
+    request = (await call)[-1].job.recovery.request
+    log_in("colleague", 7)
+    assert len(await list_jobs(service)) == 1
+    log_in("successor", 8)
+    assert await list_jobs(service) == []
 
 
 async def test_upload_stays_if_its_job_cannot_be_recorded(tmp_path: Path) -> None:

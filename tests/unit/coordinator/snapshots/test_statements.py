@@ -7,15 +7,25 @@ from typing import Any
 
 import pytest
 
-from quiesce.errors import ArchiveBehind, ChangeLogOff, NoArchive, StatementRunning, UnknownSnapshot
+from quiesce.errors import (
+    ArchiveBehind,
+    ChangeLogOff,
+    DatabaseNotInHistory,
+    NoArchive,
+    StatementRunning,
+    UnknownSnapshot,
+    UnknownStatement,
+)
 from quiesce.records import create
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.history_pb2 import GetHistoryRequest
 from quiesce.v1.recovery_job_pb2 import RecoverRequest
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
+from quiesce.v1.users_pb2 import DatabaseGrant
 from quiesce_coordinator.repositories.archiver_link import ArchiverLink
 from quiesce_coordinator.repositories.statements import StatementSearch
 from quiesce_core.repository import Repository
+from quiesce_core.server.access import CALLER, Caller
 from quiesce_core.snapshot.lineage import Lineage
 from tests.support.core.archived_site import ArchivedSite
 from tests.support.core.site import NAME
@@ -68,6 +78,16 @@ def world(tmp_path: Path) -> Iterator[DelayedArchive]:
         site.sql("CREATE CLASS Note")
         site.flush()
         yield DelayedArchive(site)
+
+
+async def test_statements_of_another_database_with_the_same_name_are_unknown(world: DelayedArchive) -> None:
+    statement_id = world.site.run("INSERT INTO Note SET n = 1")
+    world.site.flush()
+    CALLER.set(Caller("new", frozenset(), frozenset([NAME]), grants={NAME: DatabaseGrant(database_ids=[99])}))
+    with pytest.raises(UnknownStatement):
+        await world.resolve_undo(statement_id)
+    with pytest.raises(DatabaseNotInHistory):
+        await world.search.read_history(world, GetHistoryRequest(database=NAME), lambda _: True)
 
 
 async def test_an_undo_waits_until_the_archive_has_its_statement(world: DelayedArchive) -> None:

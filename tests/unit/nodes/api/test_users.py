@@ -288,6 +288,7 @@ class AccountsInMemory(FakeLeader):
         self.accounts = {user.name: Account(user=user) for user in initial_users}
         self.store = SimpleNamespace(state=self)
         self.level = ClusterLevel()
+        self.databases: dict[str, Any] = {}
         self.admission = AdmissionController("")
 
     async def propose(self, *, change_account: ChangeAccount, timeout_s: float) -> None:

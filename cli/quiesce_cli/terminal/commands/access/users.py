@@ -81,16 +81,24 @@ def list_users(output: Output, cluster: str) -> None:
     """List the users.
 
     $ quiesce users list
+
+    A grant is suspended if its database was dropped. To revive it, recover that database under its name. To give the
+    user a new database with that name, run `quiesce users update NAME --database DATABASE`.
     """
     users = to_protos(connect_cluster(cluster).users.list())
     columns: list[Column[User]] = [
         Column("name"),
         Column("roles", lambda user: ", ".join(to_json_form(user)["roles"])),
-        Column("databases", lambda user: ", ".join(user.databases) or "all"),
+        Column("databases", _format_databases),
         Column("locked", lambda user: "yes" if user.locked else ""),
         Column("tokens", lambda user: ", ".join(map(_format_token, user.tokens)), wide=True),
     ]
     output.print_rows(users, columns, {"users": users})
+
+
+def _format_databases(user: User) -> str:
+    suspended_names = {grant.database for grant in user.grants if grant.suspended}
+    return ", ".join(f"{name} (suspended)" if name in suspended_names else name for name in user.databases) or "all"
 
 
 def _format_token(token: TokenInfo) -> str:
@@ -173,6 +181,7 @@ def update_user(
     $ quiesce users update ada --role reader
 
     --role replaces all of the user's current roles, and --database replaces the user's current list of databases.
+    Each listed name is granted anew, so leave out a suspended one unless the user should get its new database.
     """
     if databases and all_databases:
         raise click.UsageError("--database and --all-databases cannot be used together.")
