@@ -1079,7 +1079,7 @@ def _build_kit_authority_condition(state: HealthState, kit_file: str) -> Conditi
             _WARNING,
             "The standby's certificate authorities do not match the recovery kit.",
             "After a failover, applications may reject this cluster, and the old primary may keep accepting writes. "
-            "Use the same certificate authority at both sites. See docs/guide/standby-certificates.md",
+            "Use the same certificate authority at both sites. See docs/guide/security.md",
         )
     return Condition(
         Kind.KIT_OUTDATED,

@@ -134,12 +134,12 @@ def test_failover_after_a_rotation_of_the_authority(reader: ProductionReader, pr
         wait_for_certificate_reload()
 
     (site.operator / "password").write_text("correct horse battery")
-    with reader.open("docs/guide/standby-certificates.md") as follow_up_to:
+    with reader.open("docs/guide/security.md", second_test=True) as follow_up_to:
         follow_up_to("certs rotate")
         too_early = site.try_run("certs", "rotate", "--directory", str(authorities[1]), "--from-kit", str(site.kit))
         assert "is not newer" in too_early.error
         follow_up_to("--from-kit")
-        assert "standby-certificates.md" in site.run("status")
+        assert "authority at both sites" in site.run("status")
         follow_up_to("certs issue")
         distribute_authority()
         follow_up_to("--finish")

@@ -79,11 +79,16 @@ class Reader:
             pass
 
     @contextmanager
-    def open(self, name: str) -> Iterator[Callable[[str], None]]:
-        """Yield a function that follows a page up to the next step with some text. The rest follows after the block."""
+    def open(self, name: str, *, second_test: bool = False) -> Iterator[Callable[[str], None]]:
+        """Yield a function that follows a page up to the next step with some text. The rest follows after the block.
+
+        The comment `second test` ends the page, except with `second_test`, where the page begins there.
+        """
         page = ROOT / name
         text = page.read_text()
-        pending = deque(steps(text))
+        first_part, _, _ = text.partition("<!-- second test -->")
+        # Blanks replace the first part, because a step knows its place in the page.
+        pending = deque(steps(" " * len(first_part) + text[len(first_part) :] if second_test else first_part))
         recorded = dict[tuple[int, int], list[str]]()
         assert pending, f"{name} has no commands"
 

@@ -133,7 +133,7 @@ def rotate_authority(output: Output, directory: Path, finish: bool, kit_path: Pa
     To complete the rotation, first copy ca.crt to all daemons and clients. Then reissue and install the certificate of
     every daemon. Finally, run this command with --finish, and distribute ca.crt again.
 
-    A standby must use the same CA as its primary. See docs/guide/standby-certificates.md.
+    A standby must use the same CA as its primary. See docs/guide/security.md.
     """
     if finish and kit_path:
         raise click.UsageError("--finish and --from-kit cannot be used together.")
@@ -158,7 +158,7 @@ def rotate_authority(output: Output, directory: Path, finish: bool, kit_path: Pa
     )
     if not finish:
         output.print_message(
-            "If you run a standby, install this authority at both sites. See docs/guide/standby-certificates.md"
+            "If you run a standby, install this authority at both sites. See docs/guide/security.md"
         )
 
 
