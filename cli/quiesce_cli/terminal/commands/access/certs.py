@@ -157,9 +157,7 @@ def rotate_authority(output: Output, directory: Path, finish: bool, kit_path: Pa
         "See `quiesce repository kit write --help`."
     )
     if not finish:
-        output.print_message(
-            "If you run a standby, install this authority at both sites. See docs/guide/security.md"
-        )
+        output.print_message("If you run a standby, install this authority at both sites. See docs/guide/security.md")
 
 
 def _adopt_kit_authority(directory: Path, kit_path: Path) -> Path:
