@@ -1,102 +1,121 @@
-"""The index keys of DATEs in a database whose time zone is not UTC.
+"""The stored forms of a DATE in a database whose time zone is not UTC, and their index keys.
 
-As in OrientDB, such a DATE is stored as midnight in the database's zone. Python clients up to 0.7.0 stored midnight in
-UTC instead. Those records stay as they are, so one day can have two index keys, which are called *twins*.
+Such a DATE is stored as midnight in the database's zone. Python clients up to 0.7.0 stored midnight in UTC instead, and
+gRPC clients still may. Those records stay as they are, so one day can have several keys, which are called *twins*.
+
+The state machine must not use the time zone database, because replicas can have different versions of it. The leader
+therefore puts a summary of the zone, `ZoneOffsets`, into the log entry of each write.
 """
 
 import itertools
-from collections.abc import Callable
-from contextlib import suppress
-from datetime import UTC, datetime, timedelta, tzinfo
+from collections.abc import Callable, Sequence
+from datetime import tzinfo
+from functools import partial
+from typing import NamedTuple
 
+from quiesce.caching import cache_once
+from quiesce.errors import InvalidRequest
 from quiesce.indexing import IndexPlan, decode_key, encode_value
-from quiesce.records.schema import Schema
-from quiesce.text import DAY_MS, HOUR_MS
+from quiesce.records.dates import find_day, list_midnights
+from quiesce.records.schema import Schema, load_time_zone
+from quiesce.text import DAY_MS
 
-# The state machine must not use the time zone database, because replicas can have different versions of it. An offset
-# between -10 and +14 hours identifies the day of a midnight. These are the zones that have been at -10 hours or below,
-# each with the day since 1970 on which it moved across the date line, if it did.
-_FAR_WEST_ZONES: dict[str, int | None] = {
-    **dict.fromkeys((
-        "America/Adak", "America/Anchorage", "America/Atka", "America/Nome", "Etc/GMT+10", "Etc/GMT+11", "Etc/GMT+12",
-        "HST", "Pacific/Honolulu", "Pacific/Johnston", "Pacific/Midway", "Pacific/Niue", "Pacific/Pago_Pago",
-        "Pacific/Rarotonga", "Pacific/Samoa", "Pacific/Tahiti", "US/Alaska", "US/Aleutian", "US/Hawaii", "US/Samoa",
-    )),
-    "Pacific/Apia": 15_338, "Pacific/Fakaofo": 15_338,
-    "Pacific/Enderbury": 9_130, "Pacific/Kanton": 9_130, "Pacific/Kiritimati": 9_130,
-}  # fmt: skip
-# Kwajalein crossed the date line twice. It was at -12 hours between these days.
-_KWAJALEIN_WEST_DAYS = range(-92, 8_633)
-_MAX_EAST_OFFSET_HOURS = 14
-# OrientDB can also store a DATE as noon. That gives the right day only if the zone is less than 12 hours west of the
-# assumed maximum offset, so the regions in the west have a lower maximum.
-_MAX_OFFSET_HOURS_BY_REGION = {
-    **dict.fromkeys(("Africa", "Arctic", "Atlantic", "Europe"), 6),
-    **dict.fromkeys(("America", "Brazil", "Canada", "Chile", "Mexico", "US"), 0),
-}
-# A key with more DATE fields than this has too many mixed twins to list.
-_MAX_MIXED_DATES = 3
+# No zone changes its offset before 1840, and the same rules repeat each year after 2100. None returns within two weeks.
+_SAMPLED_DAYS = range(-47_500, 47_500, 14)
+_OPEN_END_DAY = 10_000_000
+# This covers all twins of a key with five DATE fields.
+_MAX_TWINS = 1_024
 
 
-def find_utc_midnight(local_midnight_ms: int, zone_name: str) -> int:
-    """Return midnight in UTC of the day that starts at the given time in a zone. All replicas get the same result."""
-    utc_day = local_midnight_ms // DAY_MS
-    if zone_name in _FAR_WEST_ZONES:
-        crossing_day = _FAR_WEST_ZONES[zone_name]
-        is_far_west = crossing_day is None or utc_day < crossing_day
-    else:
-        is_far_west = zone_name in ("Kwajalein", "Pacific/Kwajalein") and utc_day in _KWAJALEIN_WEST_DAYS
-    if is_far_west:
-        return utc_day * DAY_MS
-    max_offset_hours = _MAX_OFFSET_HOURS_BY_REGION.get(zone_name.partition("/")[0], _MAX_EAST_OFFSET_HOURS)
-    return (local_midnight_ms + max_offset_hours * HOUR_MS) // DAY_MS * DAY_MS
+class OffsetPeriod(NamedTuple):
+    """An offset from UTC, and the first and last day on which a zone has it at midnight."""
+
+    offset_ms: int
+    first_day: int
+    last_day: int
 
 
-def find_local_midnight(time_ms: int, zone: tzinfo) -> int:
-    """Convert midnight in UTC to the start of the same day in a zone. Any other time is returned unchanged."""
-    if time_ms % DAY_MS == 0:
-        with suppress(OverflowError):
-            midnight = datetime(1970, 1, 1, tzinfo=zone) + timedelta(milliseconds=time_ms)
-            return (midnight - datetime(1970, 1, 1, tzinfo=UTC)) // timedelta(milliseconds=1)
-    return time_ms
+class ZoneOffsets(NamedTuple):
+    """The offsets of a time zone. They do not say when summer time begins, so midnight at either offset counts."""
+
+    periods: Sequence[OffsetPeriod]
+
+    def find_utc_midnight(self, time_ms: int) -> int:
+        """Return midnight in UTC of the day of a stored DATE, which may have a time of day."""
+        if time_ms % DAY_MS == 0:
+            return time_ms
+        days = [
+            day
+            for offset_ms, first_day, last_day in self.periods
+            if first_day <= (day := (time_ms + offset_ms) // DAY_MS) <= last_day
+        ]
+        return max(days, default=time_ms // DAY_MS) * DAY_MS
+
+    def list_forms(self, time_ms: int) -> list[int]:
+        """Return all times that store the same DATE as `time_ms`. A time other than midnight has only itself."""
+        utc_ms = self.find_utc_midnight(time_ms)
+        day = utc_ms // DAY_MS
+        midnights = [utc_ms - offset_ms for offset_ms, first, last in self.periods if first <= day <= last]
+        forms = list(dict.fromkeys([utc_ms, *midnights]))
+        return forms if time_ms in forms else [time_ms]
+
+
+@cache_once(64)
+def measure_zone_offsets(zone_name: str) -> ZoneOffsets | None:
+    """Read the offsets of a zone from this machine's time zone database. Return None for UTC, or an unknown zone."""
+    if zone_name == "UTC":
+        return None
+    try:
+        zone = load_time_zone(zone_name)
+    except InvalidRequest:
+        # SQL and the Python client report the zone. It must not block the writes of other clients.
+        return None
+
+    def list_offsets(day: int) -> list[int]:
+        return [day * DAY_MS - midnight_ms for midnight_ms in list_midnights(zone, day)]
+
+    days_by_offset = {offset_ms: [-_OPEN_END_DAY] for offset_ms in list_offsets(_SAMPLED_DAYS[0])}
+    samples = [(day, list_offsets(day)) for day in _SAMPLED_DAYS]
+    for (day, offsets), (next_day, next_offsets) in itertools.pairwise(samples):
+        if offsets != next_offsets:
+            for changing_day in range(day, next_day + 1):
+                for offset_ms in list_offsets(changing_day):
+                    days_by_offset.setdefault(offset_ms, []).append(changing_day)
+    for day, offsets in samples:
+        if day > _SAMPLED_DAYS[-1] - 365:
+            for offset_ms in offsets:
+                days_by_offset[offset_ms].append(_OPEN_END_DAY)
+    return ZoneOffsets([OffsetPeriod(offset_ms, days[0], days[-1]) for offset_ms, days in days_by_offset.items()])
 
 
 def has_twin_keys(index: IndexPlan, schema: Schema) -> bool:
-    """Return whether an index can store one day under two keys."""
+    """Return whether an index can store one day under several keys."""
     return schema.time_zone_name != "UTC" and any(field.key_type == "DATE" for field in index.fields)
 
 
-def list_utc_twins(index: IndexPlan, key: bytes, schema: Schema) -> list[bytes]:
-    """Return the other keys under which a client up to 0.7.0 may have stored the DATEs of an index key."""
+def list_exact_twins(index: IndexPlan, key: bytes, schema: Schema) -> list[bytes]:
+    """Return the twins of a key according to the time zone database. This is only for reads."""
     if not has_twin_keys(index, schema):
         return []
-    return _list_twins(index, key, lambda time_ms: find_utc_midnight(time_ms, schema.time_zone_name))
+    return list_twins(index, key, partial(_list_exact_forms, schema.time_zone))
 
 
-def list_all_twins(index: IndexPlan, key: bytes, schema: Schema) -> list[bytes]:
-    """Return the other keys for the days of an index key. This uses the time zone database, so it is only for reads."""
-    zone = schema.time_zone
-
-    def find_twin(time_ms: int) -> int:
-        utc_ms = find_utc_midnight(time_ms, schema.time_zone_name)
-        return utc_ms if find_local_midnight(utc_ms, zone) == time_ms else find_local_midnight(time_ms, zone)
-
-    return _list_twins(index, key, find_twin)
+def _list_exact_forms(zone: tzinfo, time_ms: int) -> list[int]:
+    day = time_ms // DAY_MS if time_ms % DAY_MS == 0 else find_day(zone, time_ms)
+    return [time_ms] if day is None else list(dict.fromkeys([day * DAY_MS, *list_midnights(zone, day)]))
 
 
-def _list_twins(index: IndexPlan, key: bytes, find_twin: Callable[[int], int]) -> list[bytes]:
-    """Return the keys that result from replacing one or more DATEs of a key with their twins."""
-    # The possible encodings of each field, starting with the given one.
+def list_twins(index: IndexPlan, key: bytes, list_forms: Callable[[int], list[int]]) -> list[bytes]:
+    """Return the keys that result from replacing one or more DATEs of a key with another of their forms."""
+    # The possible encodings of each field.
     choices: list[list[bytes]] = []
     rest = key[len(index.prefix) :]
     for field in index.fields:
         (value,), size = decode_key([field], rest)
-        choices.append([rest[:size]])
+        if field.key_type == "DATE" and value is not None:
+            choices.append([encode_value(field, form) for form in list_forms(value)])
+        else:
+            choices.append([rest[:size]])
         rest = rest[size:]
-        if field.key_type == "DATE" and value is not None and abs(value) < 1 << 62:
-            twin = find_twin(value)
-            if twin != value:
-                choices[-1].append(encode_value(field, twin))
-    if sum(len(encodings) > 1 for encodings in choices) > _MAX_MIXED_DATES:
-        return [index.prefix + b"".join(encodings[-1] for encodings in choices)]
-    return [index.prefix + b"".join(fields) for fields in itertools.product(*choices)][1:]
+    keys = (index.prefix + b"".join(fields) for fields in itertools.islice(itertools.product(*choices), _MAX_TWINS))
+    return [twin for twin in keys if twin != key]

@@ -25,7 +25,7 @@ FIRST_LEVEL = 4
 _COMMAND_LEVELS = {"replace_definition": UNDO_LEVEL, "set_backup_replica": LEARNER_BACKUP_LEVEL}
 # The level that `ChangeAccount.keeps_administrator` requires.
 _KEEPS_ADMINISTRATOR_LEVEL = 5
-# The level from which writes check unsupported regexps, and both stored forms of a DATE.
+# The level from which writes check unsupported regexps, and carry `Command.zone_offsets`.
 _STRICT_VALUES_LEVEL = 6
 # The level that `Command.closes_security` and `Change.security_clusters` require.
 _SECURITY_CLASSES_LEVEL = 6
@@ -54,7 +54,9 @@ def get_required_level(command: Command) -> int:
     field_level = _KEEPS_ADMINISTRATOR_LEVEL if command.change_account.keeps_administrator else 0
     security_level = _SECURITY_CLASSES_LEVEL if command.closes_security else 0
     identity_level = GRANT_LEVEL if command.publish_recovered.source_former_ids else 0
-    return max(command.level, command.raise_level.level, security_level, identity_level, type_level, field_level)
+    values_level = _STRICT_VALUES_LEVEL if command.zone_offsets else 0
+    field_levels = (field_level, security_level, identity_level, values_level)
+    return max(command.level, command.raise_level.level, type_level, *field_levels)
 
 
 def can_keep_administrator(cluster_level: ClusterLevel) -> bool:
@@ -68,7 +70,7 @@ def can_back_up_learners(cluster_level: ClusterLevel) -> bool:
 
 
 def has_strict_values(cluster_level: ClusterLevel) -> bool:
-    """Return whether all members refuse values that a regexp cannot check, and treat twin DATEs as one key."""
+    """Return whether all members refuse values that a regexp cannot check, and can apply `Command.zone_offsets`."""
     return cluster_level.level >= _STRICT_VALUES_LEVEL
 
 

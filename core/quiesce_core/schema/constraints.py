@@ -9,7 +9,7 @@ from typing import Any
 
 from msgspec import UNSET, Raw
 
-from quiesce.date_keys import find_utc_midnight
+from quiesce.date_keys import ZoneOffsets
 from quiesce.errors import ConstraintViolated
 from quiesce.indexing import FLOATS, NOT_FINITE
 from quiesce.unicode import (
@@ -140,13 +140,16 @@ def find_bound_problem(
 
 
 def check_constraints(
-    constraints: Sequence[Constraint], values: tuple[Any, ...], index_by_name: Mapping[str, int], zone_name: str = "UTC"
+    constraints: Sequence[Constraint],
+    values: tuple[Any, ...],
+    index_by_name: Mapping[str, int],
+    zone: ZoneOffsets | None = None,
 ) -> None:
     """Check a document's field values against the constraints of its class.
 
     `values` comes from a field reader, and `index_by_name` maps each field name to its index in `values`. A missing
     field is UNSET, and a list or map may still be undecoded (Raw). A DATE is compared with its bounds by its calendar
-    day in the time zone `zone_name`.
+    day in `zone`, which is None for UTC.
 
     Raises:
         ConstraintViolated: for the first property that violates a constraint.
@@ -161,15 +164,11 @@ def check_constraints(
                 raise constraint.build_violation_error("the value must not be null")
         elif type(value) is Raw:
             _check_collection(constraint, value)
+        elif zone is not None and constraint.type == "DATE" and type(value) is int:
+            # The bounds of a DATE are midnights in UTC.
+            _check_value(constraint, zone.find_utc_midnight(value))
         else:
-            _check_value(constraint, _to_day(constraint, value, zone_name))
-
-
-def _to_day(constraint: Constraint, value: Any, zone_name: str) -> Any:
-    """Return a DATE as midnight UTC of its day, which is the form of its bounds. Return other values unchanged."""
-    if zone_name != "UTC" and constraint.type == "DATE" and type(value) is int:
-        return find_utc_midnight(value, zone_name)
-    return value
+            _check_value(constraint, value)
 
 
 def check_read_only_unchanged(
@@ -177,14 +176,14 @@ def check_read_only_unchanged(
     old_values: tuple[Any, ...],
     new_values: tuple[Any, ...],
     index_by_name: Mapping[str, int],
-    zone_name: str = "UTC",
+    zone: ZoneOffsets | None = None,
     pay_for_respelling: Callable[[str, bytes], None] = lambda *_: None,
 ) -> None:
     """Check that an update does not change read-only properties.
 
     `index_by_name` maps each field name to its index in `old_values` and `new_values`. A list or map may still be raw
     JSON, which must be decoded if it differs. `pay_for_respelling` is called first with the property name and that
-    JSON, to charge the decoding to the write's budget. Outside UTC, a DATE may move between the two forms of its day.
+    JSON, to charge the decoding to the write's budget. Outside UTC, a DATE may move between the forms of its day.
 
     Raises:
         ConstraintViolated: a read-only property changed.
@@ -194,8 +193,10 @@ def check_read_only_unchanged(
             continue
         old = old_values[index_by_name[constraint.name]]
         new = new_values[index_by_name[constraint.name]]
+        if zone is not None and constraint.type == "DATE" and type(new) is int and old in zone.list_forms(new):
+            continue
         # Different JSON can encode equal values, such as `[1.0]` and `[ 1.00 ]`.
-        if old != new and old != _to_day(constraint, new, zone_name) and new != _to_day(constraint, old, zone_name):
+        if old != new:
             raw_json = b"".join(value for value in (old, new) if type(value) is Raw)
             pay_for_respelling(constraint.name, raw_json)
             if decode_fully(old) != decode_fully(new):

@@ -202,6 +202,10 @@ class WriteBudget:
         """Pay for checking that a unique key is not in use."""
         self._pay(len(index.fields) * _EXPECTED_KEY_FIELD + len(key_json) * _KEY_DIGIT)
 
+    def pay_for_twin_keys(self, count: int) -> None:
+        """Pay for looking up the twins of one unique key. Only a key with several DATEs has more than a few."""
+        self._pay(max(0, count - _FREE_LOOKUPS) * _UNIQUE_LOOKUP)
+
     def pay_for_graph_record(self, body_bytes: int, count: int = 1) -> None:
         """Pay for reading `count` vertices or edges of `body_bytes` in total, and for one pass over their links."""
         self._pay(count * _GRAPH_RECORD + body_bytes * (_STORED_BYTE + _GRAPH_BYTE))

@@ -149,6 +149,11 @@ class ViewProvider:
                 raise build_pending_error()
             raise ValueRulesChanged(database=schema.name, digest=schema.value_rules_digest.hex())
 
+    def list_local_zones(self, writes: Iterable[records_pb2.WriteRequest]) -> set[str]:
+        """Return the time zones, other than UTC, of the databases that the writes go to."""
+        databases = self._state.store.state.databases
+        return {schema.time_zone_name for write in writes if (schema := databases.get(write.database))} - {"UTC"}
+
     def find_stored_outcome(self, request: records_pb2.WriteRequest) -> Outcome | None:
         """Return the stored outcome of an already applied write, or None if the write must go through the log.
 

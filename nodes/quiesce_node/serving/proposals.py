@@ -11,10 +11,11 @@ See docs/decisions/0013-log-time.md.
 
 import asyncio
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, NamedTuple
 
+from quiesce.date_keys import measure_zone_offsets
 from quiesce.errors import LevelTooLow, NotApplied, QuiesceError, build_error_from_reason
 from quiesce.internal.v1 import peer_pb2
 from quiesce.text import clock_ms
@@ -23,7 +24,7 @@ from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import CALLER, USER_CALLS, check_not_revoked
-from quiesce_node.levels import guards_security_classes, set_and_check_level
+from quiesce_node.levels import guards_security_classes, has_strict_values, set_and_check_level
 from quiesce_node.raft import Consensus
 from quiesce_node.serving.pacing import MAX_OUTCOME_WAIT_S, ProposalPacer, wait_for_proposal
 from quiesce_node.serving.promotion_check import PromotionCheck
@@ -225,6 +226,7 @@ class Proposer:
         is_control: bool = False,
         write_id: WriteId | None = None,
         level: int = 0,
+        zone_names: Iterable[str] = (),
     ) -> Sequence[peer_pb2.Outcome]:
         """Propose independent writes in one log entry, wait until they are applied, and return one outcome per write.
 
@@ -238,6 +240,7 @@ class Proposer:
             is_control: the cluster itself needs these writes, so they bypass pacing and the user's work limit.
             write_id: lets a retry find the pending proposal through `wait_for_write`, even after this call times out.
             level: the cluster level that the fields of the writes need.
+            zone_names: the time zones of the databases. See `quiesce.date_keys`.
 
         Raises:
             NotLeader, NoLeader, NodeOverloaded, DiskFull, LevelTooLow, PromotionCheckPending: nothing was proposed.
@@ -246,7 +249,11 @@ class Proposer:
         if self.promotion_check.is_holding and not is_control:
             await self.promotion_check.wait_to_write(timeout_s)
         header = self._build_command(level=level)
-        if level or header.closes_security:
+        for zone_name in zone_names:
+            if has_strict_values(self._level()) and (zone := measure_zone_offsets(zone_name)):
+                for offset_ms, first_day, last_day in zone.periods:
+                    header.zone_offsets.add(zone=zone_name, offset_ms=offset_ms, first_day=first_day, last_day=last_day)
+        if level or header.closes_security or header.zone_offsets:
             self._check_level(header)
         size = sum(map(len, writes))
 

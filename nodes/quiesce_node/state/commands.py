@@ -17,6 +17,7 @@ import structlog
 from google.protobuf.message import EncodeError, Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
+from quiesce.date_keys import OffsetPeriod, ZoneOffsets
 from quiesce.errors import (
     FINAL_OUTCOME_FIELD,
     InvalidRequest,
@@ -241,6 +242,7 @@ def _apply_write_command(working: WorkingState, command: Command, position: Comm
             outcome.write,
             budget=budget,
             strict_values=strict_values,
+            zone=_read_zone_offsets(command, schema.time_zone_name) if command.zone_offsets else None,
             closes_security=command.closes_security,
         )
         if working.state.change_log is not None:
@@ -263,6 +265,15 @@ def _apply_write_command(working: WorkingState, command: Command, position: Comm
         working.sessions.store_outcome(request, encoded, outcome, working.state.log_time_ms)
         return _mark_final_if_outcome_query(request, outcome)
     return outcome
+
+
+def _read_zone_offsets(command: Command, zone_name: str) -> ZoneOffsets | None:
+    periods = [
+        OffsetPeriod(period.offset_ms, period.first_day, period.last_day)
+        for period in command.zone_offsets
+        if period.zone == zone_name
+    ]
+    return ZoneOffsets(periods) if periods else None
 
 
 def _mark_final_if_outcome_query(request: WriteRequest, stored_outcome: Outcome) -> Outcome:

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from rocksdict import RdictIter, Snapshot
 
-from quiesce.date_keys import has_twin_keys, list_all_twins
+from quiesce.date_keys import has_twin_keys, list_exact_twins
 from quiesce.errors import (
     DamagedStore,
     DatabaseImporting,
@@ -321,7 +321,7 @@ class StoreView:
 
         def read_rids(key: bytes) -> Iterator[tuple[int, int]]:
             if has_twins:
-                twins = (key, *list_all_twins(plan, key, schema))
+                twins = (key, *list_exact_twins(plan, key, schema))
                 rids: Iterator[tuple[int, int]] = (
                     rid for twin in twins for rid in self._read_stored_rids(plan.unique, twin)
                 )

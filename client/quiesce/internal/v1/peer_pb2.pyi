@@ -739,6 +739,7 @@ class Command(_message.Message):
     BUILDS_INDEXES_IN_STEPS_FIELD_NUMBER: _builtins.int
     SESSION_OWNER_FIELD_NUMBER: _builtins.int
     CLOSES_SECURITY_FIELD_NUMBER: _builtins.int
+    ZONE_OFFSETS_FIELD_NUMBER: _builtins.int
     OPEN_SESSION_FIELD_NUMBER: _builtins.int
     WRITE_FIELD_NUMBER: _builtins.int
     CREATE_DATABASE_FIELD_NUMBER: _builtins.int
@@ -799,6 +800,12 @@ class Command(_message.Message):
     """
     closes_security: _builtins.bool
     """The caller lacks RIGHT_SECURITY, so `write` and `alter_schema` fail if they touch a security class. Needs level 6."""
+    @_builtins.property
+    def zone_offsets(self) -> _containers.RepeatedCompositeFieldContainer[Global___ZoneOffset]:
+        """For a write to a database outside UTC: the offsets of its time zone, as the leader knows them. With them, all stored
+        forms of a DATE count as one value. Needs level 6.
+        """
+
     @_builtins.property
     def open_session(self) -> _records_pb2.OpenSessionRequest: ...
     @_builtins.property
@@ -896,6 +903,7 @@ class Command(_message.Message):
         builds_indexes_in_steps: _builtins.bool = ...,
         session_owner: _builtins.str = ...,
         closes_security: _builtins.bool = ...,
+        zone_offsets: _abc.Iterable[Global___ZoneOffset] | None = ...,
         open_session: _records_pb2.OpenSessionRequest | None = ...,
         write: _records_pb2.WriteRequest | None = ...,
         create_database: _databases_pb2.CreateDatabaseRequest | None = ...,
@@ -932,13 +940,43 @@ class Command(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["acquire_backup_lease", b"acquire_backup_lease", "acquire_lease", b"acquire_lease", "adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "apply_changes", b"apply_changes", "build_index", b"build_index", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "change_role", b"change_role", "checkpoint", b"checkpoint", "command", b"command", "compare_replicas", b"compare_replicas", "create_database", b"create_database", "drop_database", b"drop_database", "hold_level", b"hold_level", "open_session", b"open_session", "publish_database", b"publish_database", "publish_recovered", b"publish_recovered", "raise_level", b"raise_level", "record_archived", b"record_archived", "record_verification", b"record_verification", "release_backup_lease", b"release_backup_lease", "release_lease", b"release_lease", "renew_backup_lease", b"renew_backup_lease", "renew_lease", b"renew_lease", "replace_definition", b"replace_definition", "set_backup_replica", b"set_backup_replica", "set_change_log", b"set_change_log", "set_key_owners", b"set_key_owners", "trim_changes", b"trim_changes", "write", b"write"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire_backup_lease", b"acquire_backup_lease", "acquire_lease", b"acquire_lease", "adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "apply_changes", b"apply_changes", "build_index", b"build_index", "builds_indexes_in_steps", b"builds_indexes_in_steps", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "change_role", b"change_role", "checkpoint", b"checkpoint", "clock_jumped", b"clock_jumped", "clock_lead_ms", b"clock_lead_ms", "closes_security", b"closes_security", "command", b"command", "compare_replicas", b"compare_replicas", "create_database", b"create_database", "drop_database", b"drop_database", "hold_level", b"hold_level", "level", b"level", "open_session", b"open_session", "proposal_id", b"proposal_id", "publish_database", b"publish_database", "publish_recovered", b"publish_recovered", "raise_level", b"raise_level", "record_archived", b"record_archived", "record_verification", b"record_verification", "release_backup_lease", b"release_backup_lease", "release_lease", b"release_lease", "renew_backup_lease", b"renew_backup_lease", "renew_lease", b"renew_lease", "replace_definition", b"replace_definition", "session_owner", b"session_owner", "set_backup_replica", b"set_backup_replica", "set_change_log", b"set_change_log", "set_key_owners", b"set_key_owners", "time_ms", b"time_ms", "trim_changes", b"trim_changes", "user", b"user", "work_limit", b"work_limit", "write", b"write"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire_backup_lease", b"acquire_backup_lease", "acquire_lease", b"acquire_lease", "adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "apply_changes", b"apply_changes", "build_index", b"build_index", "builds_indexes_in_steps", b"builds_indexes_in_steps", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "change_role", b"change_role", "checkpoint", b"checkpoint", "clock_jumped", b"clock_jumped", "clock_lead_ms", b"clock_lead_ms", "closes_security", b"closes_security", "command", b"command", "compare_replicas", b"compare_replicas", "create_database", b"create_database", "drop_database", b"drop_database", "hold_level", b"hold_level", "level", b"level", "open_session", b"open_session", "proposal_id", b"proposal_id", "publish_database", b"publish_database", "publish_recovered", b"publish_recovered", "raise_level", b"raise_level", "record_archived", b"record_archived", "record_verification", b"record_verification", "release_backup_lease", b"release_backup_lease", "release_lease", b"release_lease", "renew_backup_lease", b"renew_backup_lease", "renew_lease", b"renew_lease", "replace_definition", b"replace_definition", "session_owner", b"session_owner", "set_backup_replica", b"set_backup_replica", "set_change_log", b"set_change_log", "set_key_owners", b"set_key_owners", "time_ms", b"time_ms", "trim_changes", b"trim_changes", "user", b"user", "work_limit", b"work_limit", "write", b"write", "zone_offsets", b"zone_offsets"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["open_session", "write", "create_database", "drop_database", "alter_schema", "publish_database", "acquire_lease", "renew_lease", "release_lease", "acquire_backup_lease", "renew_backup_lease", "release_backup_lease", "checkpoint", "advance_clock", "change_membership", "adopt_membership", "change_addresses", "set_backup_replica", "build_index", "change_account", "raise_level", "hold_level", "append_audit_entries", "record_verification", "set_key_owners", "publish_recovered", "replace_definition", "set_change_log", "record_archived", "trim_changes", "apply_changes", "change_role", "compare_replicas"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_command) -> _WhichOneofReturnType_command | None: ...
 
 Global___Command: _TypeAlias = Command  # noqa: Y015
+
+@_typing.final
+class ZoneOffset(_message.Message):
+    """An offset from UTC, and the first and last day since 1970 on which a time zone has it at midnight."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ZONE_FIELD_NUMBER: _builtins.int
+    OFFSET_MS_FIELD_NUMBER: _builtins.int
+    FIRST_DAY_FIELD_NUMBER: _builtins.int
+    LAST_DAY_FIELD_NUMBER: _builtins.int
+    zone: _builtins.str
+    offset_ms: _builtins.int
+    first_day: _builtins.int
+    last_day: _builtins.int
+    def __init__(
+        self,
+        *,
+        zone: _builtins.str = ...,
+        offset_ms: _builtins.int = ...,
+        first_day: _builtins.int = ...,
+        last_day: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_day", b"first_day", "last_day", b"last_day", "offset_ms", b"offset_ms", "zone", b"zone"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ZoneOffset: _TypeAlias = ZoneOffset  # noqa: Y015
 
 @_typing.final
 class Membership(_message.Message):

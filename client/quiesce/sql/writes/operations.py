@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 
 from quiesce import indexing
-from quiesce.date_keys import list_utc_twins
+from quiesce.date_keys import list_exact_twins
 from quiesce.errors import (
     InvalidRequest,
     InvalidTransaction,
@@ -193,7 +193,8 @@ def _find_vertices(view: DatabaseView, index_name: str, keys: Sequence[bytes]) -
 
     vertices = {}
     for key, entry in zip(keys, entries, strict=True):
-        stored_entries = [twin for twin in (entry, *list_utc_twins(index, entry, view.schema)) if twin in rids_by_entry]
+        twins = list_exact_twins(index, entry, view.schema)
+        stored_entries = [twin for twin in (entry, *twins) if twin in rids_by_entry]
         if not stored_entries:
             raise UnknownVertexKey(key=key.decode()[:100], index=index_name)
         vertices[key] = rids_by_entry[stored_entries[0]]

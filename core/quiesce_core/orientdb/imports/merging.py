@@ -11,6 +11,7 @@ from dataclasses import dataclass
 import msgspec
 
 from quiesce.caching import cached_attribute
+from quiesce.date_keys import measure_zone_offsets
 from quiesce.errors import ConstraintViolated, InvalidDocument, MergeConflict
 from quiesce.records.schema import TIME_ZONE_SECTION, Schema
 from quiesce.unicode import to_lower_case
@@ -202,7 +203,8 @@ class DatabaseMerge:
             validate_and_read_class(record.body, where)
             try:
                 _, values = rules.read_fields(record.body)
-                check_constraints(rules.constraints, values, rules.field_positions, self._existing.time_zone_name)
+                zone = measure_zone_offsets(self._existing.time_zone_name)
+                check_constraints(rules.constraints, values, rules.field_positions, zone)
             except ConstraintViolated as error:
                 detail = "property `{property}` of class `{class_name}`: {detail}".format_map(error.fields)
                 raise InvalidDocument(where=where, detail=detail) from None

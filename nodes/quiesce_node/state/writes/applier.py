@@ -11,6 +11,7 @@ import operator
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
+from quiesce.date_keys import ZoneOffsets
 from quiesce.errors import (
     DatabaseImporting,
     DatabaseNotImporting,
@@ -69,12 +70,14 @@ def apply_write_request(
     budget: WriteBudget,
     strict_values: bool,
     closes_security: bool,
+    zone: ZoneOffsets | None,
 ) -> None:
     """Execute the operations of a write request, collect their effects in `write_set`, and fill in `response`.
 
     On success, the caller commits the write set. On error, it must discard both the write set and the response.
     `encoded` is the serialized request, which the native fast path reads. All work is charged to `budget`.
     `strict_values` enables the rules of `levels.has_strict_values`, and `closes_security` refuses the security classes.
+    `zone` is the database's time zone as the leader has logged it, or None if DATEs count as plain times.
 
     Raises:
         QuiesceError: one of UnknownClass, UnknownRecordCluster, UnknownRecord, UnknownIndex, IndexNotMaintained,
@@ -90,7 +93,7 @@ def apply_write_request(
     response.index = log_index
 
     draft = WriteDraft(
-        write_set, schema, log_index, budget, strict_values=strict_values, closes_security=closes_security
+        write_set, schema, log_index, budget, strict_values=strict_values, closes_security=closes_security, zone=zone
     )
     try:
         if not _try_native_creates(draft, operations, encoded, response):

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from quiesce.date_keys import list_utc_twins
+from quiesce.date_keys import ZoneOffsets, has_twin_keys, list_twins
 from quiesce.errors import DatabaseImporting, InvalidRequest, StaleVersion, UnknownRecord, UnknownRecordCluster
 from quiesce.indexing import IndexPlan, build_index_entries
 from quiesce_core.schema.compiled_schema import ClassPlan, CompiledSchema
@@ -29,6 +29,7 @@ class WriteDraft:
         *,
         strict_values: bool,
         closes_security: bool,
+        zone: ZoneOffsets | None,
     ) -> None:
         self.write_set = write_set
         self.schema = schema
@@ -36,8 +37,8 @@ class WriteDraft:
         self.strict_values = strict_values
         # The security classes that this write must not touch. Whoever imports a database may load its users.
         self.closed = schema.security if closes_security and not schema.importing else NOTHING_CLOSED
-        # Whether a DATE may be stored in two forms, which count as one value. See `quiesce.date_keys`.
-        self.has_twin_dates = strict_values and schema.time_zone_name != "UTC"
+        # Set if a DATE may be stored in several forms, which count as one value. See `quiesce.date_keys`.
+        self._zone = zone
         # The unique keys whose twins `finish` must check.
         self._new_unique_keys: list[tuple[IndexPlan, bytes]] = []
         self._indexes: IndexChanges | None = None
@@ -111,11 +112,10 @@ class WriteDraft:
         if not constraints:
             return
         self.budget.pay_for_constraints(plan.prices, values)
-        zone_name = self.schema.time_zone_name if self.has_twin_dates else "UTC"
-        check_constraints(constraints, values, plan.field_positions, zone_name)
+        check_constraints(constraints, values, plan.field_positions, self._zone)
         if old_values is not None:
             check_read_only_unchanged(
-                constraints, old_values, values, plan.field_positions, zone_name, self.budget.pay_for_respelling
+                constraints, old_values, values, plan.field_positions, self._zone, self.budget.pay_for_respelling
             )
 
     def check_unsupported_patterns(self, plan: ClassPlan, body: bytes, old_body: bytes | None) -> None:
@@ -130,7 +130,11 @@ class WriteDraft:
 
     def list_twin_keys(self, index: IndexPlan, key: bytes) -> Sequence[bytes]:
         """Return the other keys of a unique index that count as the same key."""
-        return list_utc_twins(index, key, self.schema) if self.has_twin_dates else ()
+        if self._zone is None or not has_twin_keys(index, self.schema):
+            return ()
+        twins = list_twins(index, key, self._zone.list_forms)
+        self.budget.pay_for_twin_keys(len(twins))
+        return twins
 
     def update_index_entries(
         self,
@@ -164,7 +168,7 @@ class WriteDraft:
             )
             self.indexes.replace_entries(index, rid, old_keys, new_keys)
             # An undo or a recovery must be able to bring back twins that existed together.
-            if self.has_twin_dates and index.unique and not index.replaces_duplicates and not stored_before:
+            if self._zone is not None and index.unique and not index.replaces_duplicates and not stored_before:
                 kept_keys = set(old_keys)
                 self._new_unique_keys += [(index, key) for key in new_keys if key not in kept_keys]
 

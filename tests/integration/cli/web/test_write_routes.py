@@ -14,8 +14,9 @@ import pytest
 from quiesce import Key, Record, create, create_edge, delete, errors, expect_free_key, update
 from quiesce.client import Database
 from quiesce.client.raw import AsyncRawClient
-from quiesce.date_keys import find_local_midnight, find_utc_midnight
+from quiesce.date_keys import measure_zone_offsets
 from quiesce.records import RID, Document, Float, Long, Short
+from quiesce.records.dates import find_day, list_midnights
 from quiesce.text import DAY_MS
 from quiesce.v1.databases_pb2 import ClassDefinition, PropertyDefinition, RecordCluster
 from quiesce.v1.databases_pb2 import Database as Definition
@@ -231,6 +232,10 @@ def test_day_on_which_the_clocks_change_at_midnight(site: Site, day: date, hours
         for value in (day, str(day)):
             for condition in ("day = ?", "day >= ?", "ifnull(day, 0) = ?"):
                 assert list(database.query(f"SELECT day FROM Event WHERE {condition}", [value])) == [{"day": day}]
+        assert database.lookup("Event.day", [[day]]) == [[record]]
+        for write in (site.write_as_old_client, lambda day: site.write({"day": day})):
+            with pytest.raises(errors.DuplicateKey):
+                write(day)
         database.write([delete(record.rid)])
 
 
@@ -259,7 +264,7 @@ def test_date_of_an_old_client_is_found_and_collides(site: Site) -> None:
 
 @pytest.mark.parametrize("zone", ["Europe/Rome"])
 def test_time_of_day_is_dropped_from_a_new_date_but_kept_in_a_stored_one(site: Site) -> None:
-    evening = datetime(2020, 7, 1, 23, tzinfo=UTC)
+    evening = datetime(2020, 7, 1, 22, 30, tzinfo=UTC)
     old = site.write_as_old_client(evening)
     site.database.write([update(old.rid, old)])
     site.write({"day": evening})
@@ -322,10 +327,25 @@ def test_stale_read_of_a_date_needs_no_quorum(site: Site, monkeypatch: pytest.Mo
         assert client.database(NAME).get_one(undated.rid) is not None
 
 
-@pytest.mark.parametrize("zone", ["Europe/Rome", "America/New_York"])
+@pytest.mark.parametrize("zone", ["CET", "Asia/Beirut", "America/New_York", "EST5EDT", "Pacific/Auckland"])
 def test_date_at_noon_does_not_collide_with_the_next_day(site: Site, zone: str) -> None:
-    site.write_as_old_client(DAY)
-    site.write_as_old_client(datetime(2020, 7, 1, 12, tzinfo=ZoneInfo(zone)))
+    for day in (date(2020, 1, 2), DAY):
+        site.write_as_old_client(day)
+        site.write_as_old_client(datetime.combine(day - timedelta(days=1), time(12), ZoneInfo(zone)))
+
+
+@pytest.mark.parametrize("zone", ["Europe/Rome", "Europe/London", "America/Havana", "Pacific/Honolulu"])
+def test_date_of_an_old_client_collides_with_a_stored_local_midnight(site: Site) -> None:
+    for day in (DAY, date(2020, 1, 2), date(1815, 12, 10)):
+        site.write({"day": day})
+        for operation in (
+            create({"day": day, "status": "old"}, class_name="Event"),
+            expect_free_key("Event.day", [day]),
+        ):
+            with pytest.raises(errors.DuplicateKey):
+                site.sql.write([operation])
+        site.write_as_old_client(day + timedelta(days=1))
+        site.write_as_old_client(day - timedelta(days=1))
 
 
 @pytest.mark.parametrize("zone", ["Europe/Rome", "America/Sao_Paulo", "Pacific/Auckland", "Pacific/Honolulu"])
@@ -375,10 +395,24 @@ async def test_client_completes_a_write_for_a_node_of_0_7_0() -> None:
     assert (await database.get_one(written.rid))["name"] == "1"
 
 
-def test_nodes_find_the_day_of_a_midnight_without_the_time_zone_database() -> None:
-    for name in available_timezones():
-        for utc_ms in range(0, 21_000 * DAY_MS, 293 * DAY_MS):
-            assert find_utc_midnight(find_local_midnight(utc_ms, ZoneInfo(name)), name) == utc_ms, name
+@pytest.mark.parametrize(
+    "name",
+    [
+        *("Europe/Rome", "America/Havana", "Asia/Manila", "Pacific/Apia", "Pacific/Kwajalein", "Africa/Casablanca"),
+        pytest.param(None, marks=pytest.mark.long, id="all"),
+    ],
+)
+def test_logged_offsets_agree_with_the_time_zone_database(name: str | None) -> None:
+    # The second range has the day on which Samoa crossed the date line.
+    days = [*range(-200_000, 200_000, 4_999), *range(15_330, 15_345), *range(-50_000, 50_000, 293)]
+    for zone_name in [name] if name else available_timezones() - {"UTC"}:
+        zone = ZoneInfo(zone_name)
+        offsets = measure_zone_offsets(zone_name)
+        for day in days:
+            for midnight_ms in list_midnights(zone, day):
+                if find_day(zone, midnight_ms) == day:
+                    assert offsets.find_utc_midnight(midnight_ms) == day * DAY_MS, (zone, day)
+                    assert midnight_ms in offsets.list_forms(day * DAY_MS), (zone, day)
 
 
 @pytest.mark.parametrize("type_name", ["STRING", "ANY"])
