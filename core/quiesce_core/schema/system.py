@@ -5,6 +5,7 @@ from typing import Any
 
 import msgspec
 
+from quiesce.unicode import to_lower_case
 from quiesce.v1.databases_pb2 import (
     ClassDefinition,
     CreateProperty,
@@ -35,7 +36,7 @@ class DeclaredStandbys(msgspec.Struct, frozen=True):
 
 def format_json_field(class_name: str) -> str:
     """Return the name of the field that contains the value, in a class whose values are stored as JSON."""
-    return class_name.lower()
+    return to_lower_case(class_name)
 
 
 def parse_json_document[Value](class_name: str, document: Mapping[str, Any], value_type: type[Value]) -> Value:
