@@ -26,7 +26,7 @@ from quiesce.v1 import access_pb2 as quiesce_dot_v1_dot_access__pb2
 from quiesce.v1 import databases_pb2 as quiesce_dot_v1_dot_databases__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18quiesce/v1/changes.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x1aquiesce/v1/databases.proto\"/\n\x0e\x43hangePosition\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0e\n\x06number\x18\x02 \x01(\r\"N\n\nWatchToken\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12,\n\x08position\x18\x02 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\"U\n\x10TimelinePosition\x12\x13\n\x0btimeline_id\x18\x01 \x01(\t\x12,\n\x08position\x18\x02 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\"\x9c\x01\n\x0fStatementPeriod\x12\x13\n\x0b\x64\x61tabase_id\x18\x01 \x01(\r\x12\x11\n\x04user\x18\x02 \x01(\tH\x00\x88\x01\x01\x12+\n\x05\x61\x66ter\x18\x03 \x01(\x0b\x32\x1c.quiesce.v1.TimelinePosition\x12+\n\x05until\x18\x04 \x01(\x0b\x32\x1c.quiesce.v1.TimelinePositionB\x07\n\x05_user\"\xad\x04\n\x06\x43hange\x12,\n\x08position\x18\x01 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x0f\n\x07time_ms\x18\x02 \x01(\x04\x12\x13\n\x0b\x64\x61tabase_id\x18\x03 \x01(\r\x12\x10\n\x08\x64\x61tabase\x18\x04 \x01(\t\x12\x0c\n\x04user\x18\x05 \x01(\t\x12\x14\n\x0cstatement_id\x18\x06 \x01(\x06\x12+\n\x08\x63lusters\x18\x07 \x03(\x0b\x32\x19.quiesce.v1.ClusterChange\x12,\n\x06schema\x18\x08 \x01(\x0b\x32\x1c.quiesce.v1.DefinitionChange\x12\x0e\n\x06hidden\x18\t \x01(\x08\x12.\n\nkey_owners\x18\n \x03(\x0b\x32\x1a.quiesce.v1.KeyOwnerChange\x12\x31\n\x0eupdated_fields\x18\x0b \x03(\x0b\x32\x19.quiesce.v1.UpdatedFields\x12\x0e\n\x06undoes\x18\x0c \x03(\x06\x12\x32\n\rundoes_period\x18\r \x01(\x0b\x32\x1b.quiesce.v1.StatementPeriod\x12*\n\x07\x61\x63\x63ount\x18\x14 \x01(\x0b\x32\x19.quiesce.v1.AccountChange\x12#\n\x05\x65vent\x18\x15 \x01(\x0b\x32\x14.quiesce.v1.LogEvent\x12\x1b\n\x13statement_continues\x18\x1e \x01(\x08\x12\x19\n\x11security_clusters\x18\x1f \x03(\r\"F\n\rUpdatedFields\x12\x12\n\nclass_name\x18\x01 \x01(\t\x12\r\n\x05names\x18\x02 \x03(\t\x12\x12\n\nincomplete\x18\x03 \x01(\x08\"\x94\x01\n\x08LogEvent\x12\x1e\n\x16\x63heckpoint_log_time_ms\x18\x01 \x01(\x04\x12\x17\n\x0f\x63lock_before_ms\x18\x02 \x01(\x04\x12\x16\n\x0e\x63lock_after_ms\x18\x03 \x01(\x04\x12\x14\n\x0c\x63lock_jumped\x18\x04 \x01(\x08\x12\x0f\n\x07\x64\x65moted\x18\x05 \x01(\x08\x12\x10\n\x08promoted\x18\x06 \x01(\x08\">\n\rAccountChange\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x64\x65leted\x18\x02 \x01(\x08\x12\x0e\n\x06secret\x18\x03 \x01(\x0c\"\x81\x02\n\rClusterChange\x12\x0f\n\x07\x63luster\x18\x01 \x01(\r\x12\x12\n\nclass_name\x18\x02 \x01(\t\x12\x11\n\tpositions\x18\x03 \x03(\x04\x12\x10\n\x08versions\x18\x04 \x03(\r\x12\r\n\x05kinds\x18\x05 \x03(\r\x12\x0f\n\x07\x63reated\x18\x06 \x03(\x08\x12\x0e\n\x06\x62odies\x18\x07 \x03(\x0c\x12\x15\n\rnext_position\x18\x08 \x01(\x04\x12\x0f\n\x07records\x18\t \x01(\x04\x12\x10\n\x08\x63hecksum\x18\n \x01(\x0c\x12\x0e\n\x06hidden\x18\x0b \x01(\x08\x12,\n\x0clink_changes\x18\x0c \x03(\x0b\x32\x16.quiesce.v1.LinkChange\"p\n\nLinkChange\x12&\n\x06\x66ields\x18\x01 \x03(\x0b\x32\x16.quiesce.v1.FieldLinks\x12#\n\x07splices\x18\x02 \x03(\x0b\x32\x12.quiesce.v1.Splice\x12\x15\n\rprevious_size\x18\x03 \x01(\r\":\n\nFieldLinks\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05\x61\x64\x64\x65\x64\x18\x02 \x03(\t\x12\x0f\n\x07removed\x18\x03 \x03(\t\"@\n\x06Splice\x12\x0e\n\x06offset\x18\x01 \x01(\r\x12\x14\n\x0cremoved_size\x18\x02 \x01(\r\x12\x10\n\x08inserted\x18\x03 \x01(\x0c\"\xf9\x01\n\x10\x44\x65\x66initionChange\x12(\n\ndefinition\x18\x01 \x01(\x0b\x32\x14.quiesce.v1.Database\x12\x18\n\x10\x64ropped_clusters\x18\x02 \x03(\r\x12\x1a\n\x12published_clusters\x18\x03 \x03(\r\x12\x0f\n\x07\x63reated\x18\x04 \x01(\x08\x12\x0f\n\x07\x64ropped\x18\x05 \x01(\x08\x12\x11\n\tpublished\x18\x06 \x01(\x08\x12\x13\n\x0b\x66ormer_name\x18\x07 \x01(\t\x12\x1c\n\x14\x64ropped_from_classes\x18\x08 \x03(\t\x12\x0e\n\x06rescan\x18\t \x01(\x08\x12\r\n\x05\x65\x64its\x18\n \x03(\t\"c\n\x0eKeyOwnerChange\x12\x10\n\x08index_id\x18\x01 \x01(\r\x12\x0b\n\x03key\x18\x02 \x01(\x0c\x12\x14\n\x07\x63luster\x18\x03 \x01(\rH\x00\x88\x01\x01\x12\x10\n\x08position\x18\x04 \x01(\x04\x42\n\n\x08_cluster\"y\n\x0cWatchRequest\x12\x10\n\x08\x64\x61tabase\x18\x01 \x01(\t\x12%\n\x05\x61\x66ter\x18\x02 \x01(\x0b\x32\x16.quiesce.v1.WatchToken\x12\x1a\n\x12max_response_bytes\x18\x03 \x01(\r\x12\x14\n\x0cwith_secrets\x18\x04 \x01(\x08\"\x95\x01\n\rWatchResponse\x12#\n\x07\x63hanges\x18\x01 \x03(\x0b\x32\x12.quiesce.v1.Change\x12%\n\x05token\x18\x02 \x01(\x0b\x32\x16.quiesce.v1.WatchToken\x12\x0f\n\x07time_ms\x18\x03 \x01(\x04\x12\x10\n\x08\x66ragment\x18\x04 \x01(\x0c\x12\x15\n\rlast_fragment\x18\x05 \x01(\x08\"\x93\x02\n\x0f\x43hangeLogStatus\x12\x0f\n\x07\x65nabled\x18\x01 \x01(\x08\x12.\n\nenabled_at\x18\x02 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x32\n\x0e\x63omplete_after\x18\x03 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12(\n\x04last\x18\x04 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\r\n\x05\x62ytes\x18\x05 \x01(\x04\x12\x13\n\x0blimit_bytes\x18\x06 \x01(\x04\x12,\n\x08\x61rchived\x18\x07 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x0f\n\x07time_ms\x18\x08 \x01(\x04\"\x84\x02\n\x0bReplication\x12%\n\x04role\x18\x01 \x01(\x0e\x32\x17.quiesce.v1.ClusterRole\x12)\n\x06source\x18\x02 \x01(\x0b\x32\x19.quiesce.v1.StandbySource\x12)\n\x06\x63ursor\x18\x03 \x01(\x0b\x32\x19.quiesce.v1.ArchiveCursor\x12.\n\ndemoted_at\x18\x04 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x14\n\x0csuccessor_id\x18\x05 \x01(\t\x12\x32\n\x0fopen_statements\x18\x1e \x03(\x0b\x32\x19.quiesce.v1.OpenStatement\"K\n\rOpenStatement\x12\x14\n\x0cstatement_id\x18\x01 \x01(\x06\x12\x13\n\x0b\x64\x61tabase_id\x18\x02 \x01(\r\x12\x0f\n\x07time_ms\x18\x03 \x01(\x04\"q\n\rStandbySource\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x13\n\x0btimeline_id\x18\x02 \x01(\t\x12\x12\n\nrepository\x18\x03 \x01(\t\x12\x12\n\nwith_users\x18\x04 \x01(\x08\x12\x0f\n\x07staging\x18\x05 \x01(\x08\"x\n\rArchiveCursor\x12,\n\x08position\x18\x01 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x0f\n\x07time_ms\x18\x02 \x01(\x04\x12\x13\n\x0b\x66ile_number\x18\x03 \x01(\x04\x12\x13\n\x0b\x66ile_digest\x18\x04 \x01(\t*y\n\x0b\x43lusterRole\x12\x1c\n\x18\x43LUSTER_ROLE_UNSPECIFIED\x10\x00\x12\x18\n\x14\x43LUSTER_ROLE_PRIMARY\x10\x01\x12\x18\n\x14\x43LUSTER_ROLE_STANDBY\x10\x02\x12\x18\n\x14\x43LUSTER_ROLE_DEMOTED\x10\x03\x32V\n\x07\x43hanges\x12K\n\x05Watch\x12\x18.quiesce.v1.WatchRequest\x1a\x19.quiesce.v1.WatchResponse\"\x0b\x90\x02\x01\xc8\xa5\x19\x03\xd0\xa5\x19\x03\x30\x01\x42>\n\nquiesce.v1B\x0c\x43hangesProtoP\x01Z example.com/quiesce/v1;quiescev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18quiesce/v1/changes.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x1aquiesce/v1/databases.proto\"/\n\x0e\x43hangePosition\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0e\n\x06number\x18\x02 \x01(\r\"N\n\nWatchToken\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12,\n\x08position\x18\x02 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\"U\n\x10TimelinePosition\x12\x13\n\x0btimeline_id\x18\x01 \x01(\t\x12,\n\x08position\x18\x02 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\"\x9c\x01\n\x0fStatementPeriod\x12\x13\n\x0b\x64\x61tabase_id\x18\x01 \x01(\r\x12\x11\n\x04user\x18\x02 \x01(\tH\x00\x88\x01\x01\x12+\n\x05\x61\x66ter\x18\x03 \x01(\x0b\x32\x1c.quiesce.v1.TimelinePosition\x12+\n\x05until\x18\x04 \x01(\x0b\x32\x1c.quiesce.v1.TimelinePositionB\x07\n\x05_user\"\xc5\x04\n\x06\x43hange\x12,\n\x08position\x18\x01 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x0f\n\x07time_ms\x18\x02 \x01(\x04\x12\x13\n\x0b\x64\x61tabase_id\x18\x03 \x01(\r\x12\x10\n\x08\x64\x61tabase\x18\x04 \x01(\t\x12\x0c\n\x04user\x18\x05 \x01(\t\x12\x14\n\x0cstatement_id\x18\x06 \x01(\x06\x12+\n\x08\x63lusters\x18\x07 \x03(\x0b\x32\x19.quiesce.v1.ClusterChange\x12,\n\x06schema\x18\x08 \x01(\x0b\x32\x1c.quiesce.v1.DefinitionChange\x12\x0e\n\x06hidden\x18\t \x01(\x08\x12.\n\nkey_owners\x18\n \x03(\x0b\x32\x1a.quiesce.v1.KeyOwnerChange\x12\x31\n\x0eupdated_fields\x18\x0b \x03(\x0b\x32\x19.quiesce.v1.UpdatedFields\x12\x0e\n\x06undoes\x18\x0c \x03(\x06\x12\x32\n\rundoes_period\x18\r \x01(\x0b\x32\x1b.quiesce.v1.StatementPeriod\x12*\n\x07\x61\x63\x63ount\x18\x14 \x01(\x0b\x32\x19.quiesce.v1.AccountChange\x12#\n\x05\x65vent\x18\x15 \x01(\x0b\x32\x14.quiesce.v1.LogEvent\x12\x1b\n\x13statement_continues\x18\x1e \x01(\x08\x12\x19\n\x11security_clusters\x18\x1f \x03(\r\x12\x16\n\x0e\x66ollows_schema\x18  \x01(\x08\"F\n\rUpdatedFields\x12\x12\n\nclass_name\x18\x01 \x01(\t\x12\r\n\x05names\x18\x02 \x03(\t\x12\x12\n\nincomplete\x18\x03 \x01(\x08\"\x94\x01\n\x08LogEvent\x12\x1e\n\x16\x63heckpoint_log_time_ms\x18\x01 \x01(\x04\x12\x17\n\x0f\x63lock_before_ms\x18\x02 \x01(\x04\x12\x16\n\x0e\x63lock_after_ms\x18\x03 \x01(\x04\x12\x14\n\x0c\x63lock_jumped\x18\x04 \x01(\x08\x12\x0f\n\x07\x64\x65moted\x18\x05 \x01(\x08\x12\x10\n\x08promoted\x18\x06 \x01(\x08\">\n\rAccountChange\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x64\x65leted\x18\x02 \x01(\x08\x12\x0e\n\x06secret\x18\x03 \x01(\x0c\"\x81\x02\n\rClusterChange\x12\x0f\n\x07\x63luster\x18\x01 \x01(\r\x12\x12\n\nclass_name\x18\x02 \x01(\t\x12\x11\n\tpositions\x18\x03 \x03(\x04\x12\x10\n\x08versions\x18\x04 \x03(\r\x12\r\n\x05kinds\x18\x05 \x03(\r\x12\x0f\n\x07\x63reated\x18\x06 \x03(\x08\x12\x0e\n\x06\x62odies\x18\x07 \x03(\x0c\x12\x15\n\rnext_position\x18\x08 \x01(\x04\x12\x0f\n\x07records\x18\t \x01(\x04\x12\x10\n\x08\x63hecksum\x18\n \x01(\x0c\x12\x0e\n\x06hidden\x18\x0b \x01(\x08\x12,\n\x0clink_changes\x18\x0c \x03(\x0b\x32\x16.quiesce.v1.LinkChange\"p\n\nLinkChange\x12&\n\x06\x66ields\x18\x01 \x03(\x0b\x32\x16.quiesce.v1.FieldLinks\x12#\n\x07splices\x18\x02 \x03(\x0b\x32\x12.quiesce.v1.Splice\x12\x15\n\rprevious_size\x18\x03 \x01(\r\":\n\nFieldLinks\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05\x61\x64\x64\x65\x64\x18\x02 \x03(\t\x12\x0f\n\x07removed\x18\x03 \x03(\t\"@\n\x06Splice\x12\x0e\n\x06offset\x18\x01 \x01(\r\x12\x14\n\x0cremoved_size\x18\x02 \x01(\r\x12\x10\n\x08inserted\x18\x03 \x01(\x0c\"\xf9\x01\n\x10\x44\x65\x66initionChange\x12(\n\ndefinition\x18\x01 \x01(\x0b\x32\x14.quiesce.v1.Database\x12\x18\n\x10\x64ropped_clusters\x18\x02 \x03(\r\x12\x1a\n\x12published_clusters\x18\x03 \x03(\r\x12\x0f\n\x07\x63reated\x18\x04 \x01(\x08\x12\x0f\n\x07\x64ropped\x18\x05 \x01(\x08\x12\x11\n\tpublished\x18\x06 \x01(\x08\x12\x13\n\x0b\x66ormer_name\x18\x07 \x01(\t\x12\x1c\n\x14\x64ropped_from_classes\x18\x08 \x03(\t\x12\x0e\n\x06rescan\x18\t \x01(\x08\x12\r\n\x05\x65\x64its\x18\n \x03(\t\"c\n\x0eKeyOwnerChange\x12\x10\n\x08index_id\x18\x01 \x01(\r\x12\x0b\n\x03key\x18\x02 \x01(\x0c\x12\x14\n\x07\x63luster\x18\x03 \x01(\rH\x00\x88\x01\x01\x12\x10\n\x08position\x18\x04 \x01(\x04\x42\n\n\x08_cluster\"y\n\x0cWatchRequest\x12\x10\n\x08\x64\x61tabase\x18\x01 \x01(\t\x12%\n\x05\x61\x66ter\x18\x02 \x01(\x0b\x32\x16.quiesce.v1.WatchToken\x12\x1a\n\x12max_response_bytes\x18\x03 \x01(\r\x12\x14\n\x0cwith_secrets\x18\x04 \x01(\x08\"\x95\x01\n\rWatchResponse\x12#\n\x07\x63hanges\x18\x01 \x03(\x0b\x32\x12.quiesce.v1.Change\x12%\n\x05token\x18\x02 \x01(\x0b\x32\x16.quiesce.v1.WatchToken\x12\x0f\n\x07time_ms\x18\x03 \x01(\x04\x12\x10\n\x08\x66ragment\x18\x04 \x01(\x0c\x12\x15\n\rlast_fragment\x18\x05 \x01(\x08\"\x93\x02\n\x0f\x43hangeLogStatus\x12\x0f\n\x07\x65nabled\x18\x01 \x01(\x08\x12.\n\nenabled_at\x18\x02 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x32\n\x0e\x63omplete_after\x18\x03 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12(\n\x04last\x18\x04 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\r\n\x05\x62ytes\x18\x05 \x01(\x04\x12\x13\n\x0blimit_bytes\x18\x06 \x01(\x04\x12,\n\x08\x61rchived\x18\x07 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x0f\n\x07time_ms\x18\x08 \x01(\x04\"\x84\x02\n\x0bReplication\x12%\n\x04role\x18\x01 \x01(\x0e\x32\x17.quiesce.v1.ClusterRole\x12)\n\x06source\x18\x02 \x01(\x0b\x32\x19.quiesce.v1.StandbySource\x12)\n\x06\x63ursor\x18\x03 \x01(\x0b\x32\x19.quiesce.v1.ArchiveCursor\x12.\n\ndemoted_at\x18\x04 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x14\n\x0csuccessor_id\x18\x05 \x01(\t\x12\x32\n\x0fopen_statements\x18\x1e \x03(\x0b\x32\x19.quiesce.v1.OpenStatement\"K\n\rOpenStatement\x12\x14\n\x0cstatement_id\x18\x01 \x01(\x06\x12\x13\n\x0b\x64\x61tabase_id\x18\x02 \x01(\r\x12\x0f\n\x07time_ms\x18\x03 \x01(\x04\"q\n\rStandbySource\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x13\n\x0btimeline_id\x18\x02 \x01(\t\x12\x12\n\nrepository\x18\x03 \x01(\t\x12\x12\n\nwith_users\x18\x04 \x01(\x08\x12\x0f\n\x07staging\x18\x05 \x01(\x08\"x\n\rArchiveCursor\x12,\n\x08position\x18\x01 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x0f\n\x07time_ms\x18\x02 \x01(\x04\x12\x13\n\x0b\x66ile_number\x18\x03 \x01(\x04\x12\x13\n\x0b\x66ile_digest\x18\x04 \x01(\t*y\n\x0b\x43lusterRole\x12\x1c\n\x18\x43LUSTER_ROLE_UNSPECIFIED\x10\x00\x12\x18\n\x14\x43LUSTER_ROLE_PRIMARY\x10\x01\x12\x18\n\x14\x43LUSTER_ROLE_STANDBY\x10\x02\x12\x18\n\x14\x43LUSTER_ROLE_DEMOTED\x10\x03\x32V\n\x07\x43hanges\x12K\n\x05Watch\x12\x18.quiesce.v1.WatchRequest\x1a\x19.quiesce.v1.WatchResponse\"\x0b\x90\x02\x01\xc8\xa5\x19\x03\xd0\xa5\x19\x03\x30\x01\x42>\n\nquiesce.v1B\x0c\x43hangesProtoP\x01Z example.com/quiesce/v1;quiescev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -36,8 +36,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._serialized_options = b'\n\nquiesce.v1B\014ChangesProtoP\001Z example.com/quiesce/v1;quiescev1'
   _globals['_CHANGES'].methods_by_name['Watch']._loaded_options = None
   _globals['_CHANGES'].methods_by_name['Watch']._serialized_options = b'\220\002\001\310\245\031\003\320\245\031\003'
-  _globals['_CLUSTERROLE']._serialized_start=3298
-  _globals['_CLUSTERROLE']._serialized_end=3419
+  _globals['_CLUSTERROLE']._serialized_start=3322
+  _globals['_CLUSTERROLE']._serialized_end=3443
   _globals['_CHANGEPOSITION']._serialized_start=93
   _globals['_CHANGEPOSITION']._serialized_end=140
   _globals['_WATCHTOKEN']._serialized_start=142
@@ -47,39 +47,39 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_STATEMENTPERIOD']._serialized_start=310
   _globals['_STATEMENTPERIOD']._serialized_end=466
   _globals['_CHANGE']._serialized_start=469
-  _globals['_CHANGE']._serialized_end=1026
-  _globals['_UPDATEDFIELDS']._serialized_start=1028
-  _globals['_UPDATEDFIELDS']._serialized_end=1098
-  _globals['_LOGEVENT']._serialized_start=1101
-  _globals['_LOGEVENT']._serialized_end=1249
-  _globals['_ACCOUNTCHANGE']._serialized_start=1251
-  _globals['_ACCOUNTCHANGE']._serialized_end=1313
-  _globals['_CLUSTERCHANGE']._serialized_start=1316
-  _globals['_CLUSTERCHANGE']._serialized_end=1573
-  _globals['_LINKCHANGE']._serialized_start=1575
-  _globals['_LINKCHANGE']._serialized_end=1687
-  _globals['_FIELDLINKS']._serialized_start=1689
-  _globals['_FIELDLINKS']._serialized_end=1747
-  _globals['_SPLICE']._serialized_start=1749
-  _globals['_SPLICE']._serialized_end=1813
-  _globals['_DEFINITIONCHANGE']._serialized_start=1816
-  _globals['_DEFINITIONCHANGE']._serialized_end=2065
-  _globals['_KEYOWNERCHANGE']._serialized_start=2067
-  _globals['_KEYOWNERCHANGE']._serialized_end=2166
-  _globals['_WATCHREQUEST']._serialized_start=2168
-  _globals['_WATCHREQUEST']._serialized_end=2289
-  _globals['_WATCHRESPONSE']._serialized_start=2292
-  _globals['_WATCHRESPONSE']._serialized_end=2441
-  _globals['_CHANGELOGSTATUS']._serialized_start=2444
-  _globals['_CHANGELOGSTATUS']._serialized_end=2719
-  _globals['_REPLICATION']._serialized_start=2722
-  _globals['_REPLICATION']._serialized_end=2982
-  _globals['_OPENSTATEMENT']._serialized_start=2984
-  _globals['_OPENSTATEMENT']._serialized_end=3059
-  _globals['_STANDBYSOURCE']._serialized_start=3061
-  _globals['_STANDBYSOURCE']._serialized_end=3174
-  _globals['_ARCHIVECURSOR']._serialized_start=3176
-  _globals['_ARCHIVECURSOR']._serialized_end=3296
-  _globals['_CHANGES']._serialized_start=3421
-  _globals['_CHANGES']._serialized_end=3507
+  _globals['_CHANGE']._serialized_end=1050
+  _globals['_UPDATEDFIELDS']._serialized_start=1052
+  _globals['_UPDATEDFIELDS']._serialized_end=1122
+  _globals['_LOGEVENT']._serialized_start=1125
+  _globals['_LOGEVENT']._serialized_end=1273
+  _globals['_ACCOUNTCHANGE']._serialized_start=1275
+  _globals['_ACCOUNTCHANGE']._serialized_end=1337
+  _globals['_CLUSTERCHANGE']._serialized_start=1340
+  _globals['_CLUSTERCHANGE']._serialized_end=1597
+  _globals['_LINKCHANGE']._serialized_start=1599
+  _globals['_LINKCHANGE']._serialized_end=1711
+  _globals['_FIELDLINKS']._serialized_start=1713
+  _globals['_FIELDLINKS']._serialized_end=1771
+  _globals['_SPLICE']._serialized_start=1773
+  _globals['_SPLICE']._serialized_end=1837
+  _globals['_DEFINITIONCHANGE']._serialized_start=1840
+  _globals['_DEFINITIONCHANGE']._serialized_end=2089
+  _globals['_KEYOWNERCHANGE']._serialized_start=2091
+  _globals['_KEYOWNERCHANGE']._serialized_end=2190
+  _globals['_WATCHREQUEST']._serialized_start=2192
+  _globals['_WATCHREQUEST']._serialized_end=2313
+  _globals['_WATCHRESPONSE']._serialized_start=2316
+  _globals['_WATCHRESPONSE']._serialized_end=2465
+  _globals['_CHANGELOGSTATUS']._serialized_start=2468
+  _globals['_CHANGELOGSTATUS']._serialized_end=2743
+  _globals['_REPLICATION']._serialized_start=2746
+  _globals['_REPLICATION']._serialized_end=3006
+  _globals['_OPENSTATEMENT']._serialized_start=3008
+  _globals['_OPENSTATEMENT']._serialized_end=3083
+  _globals['_STANDBYSOURCE']._serialized_start=3085
+  _globals['_STANDBYSOURCE']._serialized_end=3198
+  _globals['_ARCHIVECURSOR']._serialized_start=3200
+  _globals['_ARCHIVECURSOR']._serialized_end=3320
+  _globals['_CHANGES']._serialized_start=3445
+  _globals['_CHANGES']._serialized_end=3531
 # @@protoc_insertion_point(module_scope)

@@ -188,6 +188,7 @@ class Change(_message.Message):
     EVENT_FIELD_NUMBER: _builtins.int
     STATEMENT_CONTINUES_FIELD_NUMBER: _builtins.int
     SECURITY_CLUSTERS_FIELD_NUMBER: _builtins.int
+    FOLLOWS_SCHEMA_FIELD_NUMBER: _builtins.int
     time_ms: _builtins.int
     """When the leader proposed the command, in Unix milliseconds. As in a manifest, the time is based on the clocks of
     a majority of the nodes. It never decreases while the change log stays enabled.
@@ -209,6 +210,10 @@ class Change(_message.Message):
     """
     statement_continues: _builtins.bool
     """`WriteRequest.statement_continues`. Not present in older archives."""
+    follows_schema: _builtins.bool
+    """`account` has the position of a `schema` change, which changed its grants. Not present below cluster level 6. An
+    older standby cannot apply such a pair, and must stop at this unknown field.
+    """
     @_builtins.property
     def position(self) -> Global___ChangePosition: ...
     @_builtins.property
@@ -269,10 +274,11 @@ class Change(_message.Message):
         event: Global___LogEvent | None = ...,
         statement_continues: _builtins.bool = ...,
         security_clusters: _abc.Iterable[_builtins.int] | None = ...,
+        follows_schema: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "event", b"event", "position", b"position", "schema", b"schema", "undoes_period", b"undoes_period"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "clusters", b"clusters", "database", b"database", "database_id", b"database_id", "event", b"event", "hidden", b"hidden", "key_owners", b"key_owners", "position", b"position", "schema", b"schema", "security_clusters", b"security_clusters", "statement_continues", b"statement_continues", "statement_id", b"statement_id", "time_ms", b"time_ms", "undoes", b"undoes", "undoes_period", b"undoes_period", "updated_fields", b"updated_fields", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "clusters", b"clusters", "database", b"database", "database_id", b"database_id", "event", b"event", "follows_schema", b"follows_schema", "hidden", b"hidden", "key_owners", b"key_owners", "position", b"position", "schema", b"schema", "security_clusters", b"security_clusters", "statement_continues", b"statement_continues", "statement_id", b"statement_id", "time_ms", b"time_ms", "undoes", b"undoes", "undoes_period", b"undoes_period", "updated_fields", b"updated_fields", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -76,7 +76,8 @@ async def record_first_member(config: NodeConfig, state: ReplicatedState, addres
         return
     from quiesce_core.repository.storage.waiting import limit_repository_wait, start_in_thread
 
-    write = partial(_write_marker, config, {to_client_address(address)}, may_roll_back=state.level.held)
+    may_roll_back = state.level.held and state.level.level < _EARLY_MARKER_LEVEL
+    write = partial(_write_marker, config, {to_client_address(address)}, may_roll_back=may_roll_back)
     try:
         async with limit_repository_wait(config.repository, timeout_s):
             await start_in_thread(write)

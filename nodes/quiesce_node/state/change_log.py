@@ -271,6 +271,7 @@ def record_command(
         for name, account in sorted(working.state.accounts.items()):
             if account is not state_before.accounts[name]:
                 changes.append(_build_account_change(working, name))
+                changes[-1].follows_schema = True
     _check_change_size(sum(change.ByteSize() for change in changes))
     for change in changes:
         _append_command_change(working, command, position, change)

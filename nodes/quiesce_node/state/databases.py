@@ -165,11 +165,18 @@ def release_name(working: WorkingState, schema: CompiledSchema, user: str, log_i
     if schema.importing or not binds_grants(working.state.level):
         return
     for name, account in sorted(working.state.accounts.items()):
-        is_listed = schema.name in account.user.databases
-        if is_listed and covers_database(find_grant(account.user, schema.name), schema.definition):
-            changed = copy.deepcopy(account)
+        if schema.name not in account.user.databases:
+            continue
+        changed = copy.deepcopy(account)
+        grant = find_grant(changed.user, schema.name)
+        if grant is None or covers_database(grant, schema.definition):
             bind_grant(changed.user, schema.name, get_identity(schema.definition)).may_recreate = name == user
-            _update_account(working, changed, log_index)
+        elif grant.may_recreate:
+            # The name has had another owner since this user's drop.
+            grant.may_recreate = False
+        else:
+            continue
+        _update_account(working, changed, log_index)
 
 
 def claim_name(working: WorkingState, database: Database, user: str, log_index: int) -> None:

@@ -12,6 +12,7 @@ from quiesce.errors import DatabaseNotInHistory, NotAllowed
 from quiesce.internal.v1.peer_pb2 import Command
 from quiesce.limits import DATABASE_IDS
 from quiesce.v1.access_pb2 import RIGHT_READ
+from quiesce.v1.changes_pb2 import Change
 from quiesce.v1.history_pb2 import GetHistoryRequest
 from quiesce.v1.node_pb2 import ClusterLevel, RestoreExclusions
 from quiesce.v1.records_pb2 import GetRequest
@@ -204,6 +205,15 @@ def test_user_who_drops_a_database_may_create_it_again_unless_it_is_promised(sit
     assert site.replica.apply_refused(by("old", new_database()))[0] == "NOT_ALLOWED"
 
 
+def test_user_may_not_create_a_database_again_after_its_name_had_another_owner(site: Customers) -> None:
+    site.cluster.apply(by("old", drop()), new_database())
+    site.users.create("new", NAME)
+    site.cluster.apply(by("new", drop()))
+    assert site.replica.apply_refused(by("old", new_database()))[0] == "NOT_ALLOWED"
+    site.cluster.apply(by("new", new_database()))
+    assert list_users_with_access(site.users) == {"new"}
+
+
 def test_calls_in_flight_do_not_reach_the_new_database(site: Customers) -> None:
     access = MethodAccess(None, "/quiesce.v1.Records/Scan")
     call = UserCall(access, Authorizer(bytes), "", site.users.authenticate("old"))
@@ -278,6 +288,14 @@ def test_standby_and_restore_to_a_later_position_get_the_suspension(primary: Arc
     for replica in (standby, restore(primary, tmp_path, "standby", until=end)):
         with closing(replica.state):
             assert list_suspended_users(ReplicaUsers(replica)) == {"old"}
+
+
+def test_change_log_marks_the_accounts_of_a_drop_for_older_standbys(site: Customers) -> None:
+    site.cluster.apply(drop())
+    with site.replica.state.store.open_change_log() as log:
+        values, _, _ = log.read_changes(log.state.complete_after, 1 << 20)
+    accounts = [change for change in map(Change.FromString, values) if change.HasField("account")]
+    assert [change.follows_schema for change in accounts] == [False] * (len(accounts) - 1) + [True]
 
 
 def test_standby_suspends_the_grants_of_its_own_users(primary: ArchivedReplica, tmp_path: Path) -> None:
