@@ -21,7 +21,7 @@ _PART_COUNTS = {
     "deployment": 2,
     "floods": 3,
     "monitoring": 3,
-    "pages": 2,
+    "pages": 3,
     "recovery": 3,
     "security": 2,
 }

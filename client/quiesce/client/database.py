@@ -254,7 +254,8 @@ class AsyncDatabase:
             >>> alan.version
             1
         """
-        return await self._value_rules.write(operations, self._raw.resolve_timeout(timeout))
+        result, _ = await self._value_rules.write(operations, self._raw.resolve_timeout(timeout))
+        return result
 
     async def change(self, rid: RID | str, function: ChangeFunction, *, timeout: Duration | None = None) -> Record:
         """Update a record by applying a function to it, without overwriting concurrent changes.

@@ -65,27 +65,22 @@ class ValueRules:
             await self.restore_dates(digest, result.values(), timeout_s, stale=stale, min_index=min_index)
         return result
 
-    async def write(self, operations: Sequence[Operation], timeout_s: float) -> WriteResult:
-        """Complete the operations with the database's current rules, and apply them."""
-        operations = arguments.check_list("operations", operations, "operations, such as [create(...)]")
-        result, _ = await self._complete_and_write(operations, timeout_s)
-        return result
-
     async def update(self, operation: Operation, timeout_s: float) -> Record:
         """Apply the update of a document, and return the record as it was stored."""
-        [written], [completed] = await self._complete_and_write([operation], timeout_s)
+        [written], [completed] = await self.write([operation], timeout_s)
         record = Record.from_body(written.rid, written.version, RecordKind.DOCUMENT, completed.update.body)
         return restore_dates(record, self._get_known().schema) if contains_time(record) else record
 
-    async def _complete_and_write(
-        self, operations: Sequence[Operation], timeout_s: float
-    ) -> tuple[WriteResult, Sequence[Operation]]:
+    async def write(self, operations: Sequence[Operation], timeout_s: float) -> tuple[WriteResult, Sequence[Operation]]:
+        """Complete the operations with the database's current rules, and apply them. Also return them as completed."""
+        operations = arguments.check_list("operations", operations, "operations, such as [create(...)]")
         deadline_s = clocks.monotonic() + timeout_s
-        known = self._get_known()
+        known = self._raw.definitions.get(self.name) or _WITHOUT_RULES
         current_digest = None
-        with note_interrupt(UNCERTAIN_WRITE), _refuse_write_if_replaced():
+        with note_interrupt(UNCERTAIN_WRITE):
             try:
-                completed = await self._complete(operations, known, deadline_s)
+                has_rules = known.schema.has_value_rules
+                completed = await self._complete(operations, known, deadline_s) if has_rules else operations
                 remaining_s = timeout_s if completed is operations else _compute_remaining_s(deadline_s)
                 digest = known.schema.value_rules_digest
                 result = await self._raw.write(self.name, completed, value_rules_digest=digest, timeout_s=remaining_s)
@@ -101,15 +96,14 @@ class ValueRules:
                 return result, completed
 
             # These rules were current during the call, so the write needs no digest, and changes cannot starve it.
-            known = await self._load(current_digest, _compute_remaining_s(deadline_s))
+            with _refuse_write_if_replaced():
+                known = await self._load(current_digest, _compute_remaining_s(deadline_s))
             completed = await self._complete(operations, known, deadline_s)
             return await self._raw.write(self.name, completed, timeout_s=_compute_remaining_s(deadline_s)), completed
 
     async def _complete(
         self, operations: Sequence[Operation], known: KnownDefinition, deadline_s: float
     ) -> Sequence[Operation]:
-        if not known.schema.has_value_rules:
-            return operations
         check_operations(operations)
         if not (incomplete := known.screen.find_incomplete(operations)):
             return operations
@@ -117,7 +111,8 @@ class ValueRules:
         from quiesce.sql.writes.completion import WriteCompletion
 
         completion = WriteCompletion(known.schema, operations, incomplete)
-        return completion.finish(await self._read_records(completion.needed_rids, deadline_s))
+        with _refuse_write_if_replaced():
+            return completion.finish(await self._read_records(completion.needed_rids, deadline_s))
 
     async def _read_records(self, rids: Sequence[RID], deadline_s: float) -> list[RawRecord]:
         if not rids:

@@ -97,6 +97,9 @@ def find_security_classes(schema: Schema) -> SecurityClasses:
         # A merge that loads users may also load their subclasses, which are only defined when it is published.
         clusters |= {cluster.id: cluster.name for cluster in schema.definition.clusters if cluster.importing}
 
+    if not clusters and not names:
+        return NOTHING_CLOSED
+
     lineage: set[str] = set()
     frontier = names
     while frontier:

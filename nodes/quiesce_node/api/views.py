@@ -33,6 +33,7 @@ from quiesce.internal.v1.peer_pb2 import Outcome
 from quiesce.limits import READ_RESPONSE_BYTES, VIEW_S
 from quiesce.records.changes import WatchToken
 from quiesce.v1 import changes_pb2, databases_pb2, records_pb2
+from quiesce_core.schema.security import NOTHING_CLOSED
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import CALLER, check_not_revoked, select_closed
 from quiesce_core.server.admission import get_max_response_bytes
@@ -46,7 +47,7 @@ from quiesce_node.serving.promotion_check import PromotionCheck, build_pending_e
 from quiesce_node.state import ReplicatedState
 from quiesce_node.state.sessions import check_same_request
 from quiesce_node.store import StoreView
-from quiesce_node.store.engine import INDEXES, RECORDS, close_on_error
+from quiesce_node.store.engine import INDEXES, RECORDS
 from quiesce_node.store.view import LOOKUP_LIMIT
 
 ReadRequest = (
@@ -368,12 +369,17 @@ class OpenViews:
 
 def authorize_view(view: StoreView, database: str) -> None:
     """Limit a view to what the current caller may read in a database. Raises UnknownDatabase."""
-    view.closed_classes = select_closed(view.get_schema(database).security)
+    security = view.get_schema(database).security
+    view.closed_classes = security if security is NOTHING_CLOSED else select_closed(security)
 
 
 def _authorize_or_close(view: StoreView, database: str) -> StoreView:
-    with close_on_error(view.close):
+    # Not `close_on_error`, because a context manager is too slow for every read.
+    try:
         authorize_view(view, database)
+    except BaseException:
+        view.close()
+        raise
     return view
 
 

@@ -24,7 +24,7 @@ from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import CALLER, USER_CALLS, check_not_revoked
-from quiesce_node.levels import guards_security_classes, has_strict_values, set_and_check_level
+from quiesce_node.levels import get_required_level, guards_security_classes, has_strict_values, set_and_check_level
 from quiesce_node.raft import Consensus
 from quiesce_node.serving.pacing import MAX_OUTCOME_WAIT_S, ProposalPacer, wait_for_proposal
 from quiesce_node.serving.promotion_check import PromotionCheck
@@ -253,8 +253,11 @@ class Proposer:
             if has_strict_values(self._level()) and (zone := measure_zone_offsets(zone_name)):
                 for offset_ms, first_day, last_day in zone.periods:
                     header.zone_offsets.add(zone=zone_name, offset_ms=offset_ms, first_day=first_day, last_day=last_day)
-        if level or header.closes_security or header.zone_offsets:
+        if level:
             self._check_level(header)
+        elif header.closes_security or header.zone_offsets:
+            # These are set only if the cluster has their level.
+            header.level = get_required_level(header)
         size = sum(map(len, writes))
 
         async def append_to_log(remaining_s: float) -> Sequence[peer_pb2.Outcome]:

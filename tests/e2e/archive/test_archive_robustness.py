@@ -93,6 +93,7 @@ def test_write_is_archived_or_refused(cluster: Cluster) -> None:
         mine.command("DROP CLASS Tagged")
 
 
+@pytest.mark.long
 def test_status_has_the_cause_of_an_unexpected_failure(cluster: Cluster) -> None:
     (bug := cluster.directory / "bug").touch()
     write_vertex(cluster, "mine")

@@ -102,6 +102,7 @@ def test_diff_uses_the_archive_only_if_it_covers_the_time_between(cluster: Clust
     assert compare(cluster, "before", "--repository", str(copy)).outcome == ("full", 1, 2, 1)
 
 
+@pytest.mark.long
 def test_diff_through_the_archive_notices_a_dropped_or_recreated_database(cluster: Cluster) -> None:
     turn_on(cluster)
     with cluster.client() as client:

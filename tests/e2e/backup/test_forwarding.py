@@ -109,6 +109,7 @@ def test_calls_to_the_follower_survive_the_loss_of_the_leader(cluster: Cluster, 
     cluster.start()
 
 
+@pytest.mark.long
 def test_call_that_cannot_be_repeated_waits_for_the_successor_of_a_silent_leader(cluster: Cluster) -> None:
     token = create_token(cluster, "scheduler", "admin")
     leader = cluster.coordinators[find_leading_coordinator(cluster)]

@@ -30,6 +30,7 @@ def advance_log_time(cluster: Cluster, days: int) -> None:
     cluster.wait_until_serving()
 
 
+@pytest.mark.long
 def test_snapshots_have_calendar_times_while_log_time_is_ahead(tmp_path: Path) -> None:
     with Cluster(tmp_path, size=1) as cluster, cluster.client() as client, cluster.backups() as backups:
         client.create_database("shop")

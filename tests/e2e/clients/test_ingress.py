@@ -139,6 +139,7 @@ def test_commands_and_the_web_server_trust_the_system_authorities(ingress: Ingre
         run("users", "logout")
 
 
+@pytest.mark.long
 def test_wrong_name_or_authority_is_reported_at_once(ingress: Ingress, tmp_path: Path) -> None:
     other_ca = create_root(tmp_path / "other").certificate
     cases: list[tuple[str, dict[str, Any], str]] = [

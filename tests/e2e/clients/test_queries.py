@@ -138,6 +138,7 @@ async def test_abandoned_query_leaves_no_view_open(cluster: Cluster) -> None:
     assert found == [PEOPLE - 2, PEOPLE - 1]
 
 
+@pytest.mark.long
 def test_a_query_survives_the_drain_of_its_node(cluster: Cluster) -> None:
     node = cluster.followers()[0]
     with cluster.client() as client:

@@ -170,6 +170,7 @@ def test_refused_page_names_the_setting(sites: SiteFactory, public_url: str, rea
     assert reason in site.web_log.read_text()
 
 
+@pytest.mark.long
 def test_lost_cookie_is_explained(sites: SiteFactory) -> None:
     site = sites.start(f"proxy_hide_header Set-Cookie; {AT_ROOT}", f"https://{HOST}:{{port}}")
     site.log_in("/")

@@ -38,7 +38,6 @@ from tests.support.http_receiver import HttpReceiver, running_receiver
 pytestmark = pytest.mark.timeout(900)
 # The severities of conditions, by kind and subject.
 Severities = dict[tuple[str, str], str]
-_CASES_IN_CI = ("delete_manifest",)
 # The cases mostly wait, so several sites share them.
 _SITE_COUNT = 3
 _METRICS_PORT = 7200
@@ -198,17 +197,12 @@ def shared_site() -> Iterator[SharedSite]:
 
 def list_parameters() -> Iterator[Any]:
     for number, case in enumerate(sorted(CASES, key=lambda case: case.runs_last)):
-        name = case.provoke.__name__
-        if name in _CASES_IN_CI:
-            yield pytest.param(case, id=name, marks=pytest.mark.xdist_group("0"))
-        else:
-            yield pytest.param(
-                case, id=name, marks=[pytest.mark.long, pytest.mark.xdist_group(f"{number % _SITE_COUNT}")]
-            )
+        yield pytest.param(case, id=case.provoke.__name__, marks=pytest.mark.xdist_group(f"{number % _SITE_COUNT}"))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("case", list(list_parameters()))
-@pytest.mark.promise("P19", fault="one for each condition; CI runs a sample")
+@pytest.mark.promise("P19", fault="one for each condition")
 def test_condition_is_shown_and_its_remedy_ends_it(
     shared_site: SharedSite, case: ConditionCase, tmp_path_factory: pytest.TempPathFactory
 ) -> None:

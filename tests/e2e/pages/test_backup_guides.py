@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.pages.readers import Reader, open_local_reader, open_site_reader
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 SHOP = "CREATE CLASS Item; INSERT INTO Item (name, price) VALUES ('Tea', 4), ('Milk', 2)"
 FRIENDS = """CREATE CLASS Customer EXTENDS V; CREATE CLASS Knows EXTENDS E;
     CREATE VERTEX Customer SET name = 'Ada'; CREATE VERTEX Customer SET name = 'Bob';
@@ -60,7 +60,6 @@ def test_recover(tmp_path: Path) -> None:
         run_sql(reader, "CONNECT shop; DELETE VERTEX #7:0; DROP CLASS Item")
 
 
-@pytest.mark.long
 def test_repositories_and_parquet(tmp_path: Path) -> None:
     with open_site_reader(tmp_path) as reader:
         site = reader.site
@@ -73,7 +72,6 @@ def test_repositories_and_parquet(tmp_path: Path) -> None:
         reader.follow("docs/guide/parquet.md")
 
 
-@pytest.mark.long
 def test_restore_and_standby(tmp_path: Path) -> None:
     with open_site_reader(tmp_path) as reader:
         reader.addresses["s3://backups/rehearsal"] = reader.site.s3.address("rehearsal")

@@ -87,8 +87,11 @@ def test_continuous_backup_restores_with_users_and_policies(
         result = json.loads(answer.output.splitlines()[-1])
         assert (result["users"], sorted(result["policies"])) == (2, ["continuous", "nightly"])
         cluster.wait_until_serving()
-        with Client(cluster.addresses, token=expected["token"]) as client:
+        # The content includes security classes, which the recorded user may not read.
+        with cluster.client() as client:
             assert read_content(client) == expected[point_name]["content"]
+        with Client(cluster.addresses, token=expected["token"]) as client:
+            assert list(client.database("shop").scan(class_name="Person"))
             client.users.log_in("ada", PASSWORD)
         check_policy_and_new_backup(cluster)
 

@@ -77,6 +77,7 @@ def test_first_admin_is_listed_is_no_daemon_and_stays_deleted(site: Production) 
     refused(site.try_run("users"), NotAuthenticated)
 
 
+@pytest.mark.long
 def test_revocation_that_locks_everyone_out_needs_confirmation(site: Production) -> None:
     [token] = site.run_json("users", "tokens")["tokens"]
     revoke_all = ("users", "tokens", "revoke", "--user", "first-admin")

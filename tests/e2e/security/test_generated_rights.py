@@ -301,6 +301,7 @@ def test_every_method_with_side_effects_is_classified() -> None:
     assert PROBES.keys() <= public - CHANGING_METHODS
 
 
+@pytest.mark.long
 @pytest.mark.promise("P14", fault="a database's name passes to another customer")
 def test_no_method_shows_other_customers_or_passwords(tmp_path: Path) -> None:
     with open_site(tmp_path, [STRONGEST, ADMIN], with_web=False) as (site, channels):

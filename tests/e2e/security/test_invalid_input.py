@@ -94,6 +94,7 @@ def test_a_duplicate_key_refuses_the_whole_batch(client: Client) -> None:
     assert contents(client) == before
 
 
+@pytest.mark.long
 def test_oversized_record_is_rejected_by_client_and_server(cluster: Cluster, client: Client) -> None:
     before = contents(client)
     large = b'{"@class":"Person","number":900,"text":"' + b"x" * (100 << 20) + b'"}'
@@ -194,6 +195,7 @@ def test_daemons_report_port_in_use(tmp_path: Path) -> None:
         )
 
 
+@pytest.mark.long
 def test_commands_report_unreachable_address() -> None:
     (port,) = free_ports(1)
     refused(quiesce("databases", "--cluster", f"127.0.0.1:{port}"), errors.NoAnswer, str(port))

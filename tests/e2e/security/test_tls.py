@@ -76,6 +76,7 @@ def test_clients_without_the_authority_are_refused_with_the_reason(cluster: Clus
         until(partial(refused_with, cluster, authority, reason), 10, f"a client is refused: {reason}")
 
 
+@pytest.mark.long
 def test_a_node_with_the_certificate_of_another_authority_or_node_is_refused(cluster: Cluster, tmp_path: Path) -> None:
     create_authority(tmp_path)
     issue_certificate(tmp_path, "node-2", tmp_path / "node-2", days=1)

@@ -192,7 +192,7 @@ def read_number(record: records_pb2.Record) -> int:
     return int(decode_document(record.body)["number"])
 
 
-@pytest.fixture(scope="module", params=["completion-queue", "grpc-aio"])
+@pytest.fixture(scope="module", params=["completion-queue", pytest.param("grpc-aio", marks=pytest.mark.long)])
 def site(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterWithUsers]:
     directory = tmp_path_factory.mktemp("transports")
     options = {"drain-grace": "2s", "max-requests": str(MAX_REQUESTS)}

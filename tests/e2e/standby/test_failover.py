@@ -100,6 +100,7 @@ def test_only_one_of_two_standbys_is_promoted(primary: Cluster, tmp_path: Path) 
         assert "Warning: This standby is obsolete" in Shop(loser).run(*_PROMOTE, "--allow-obsolete")
 
 
+@pytest.mark.long
 def test_damaged_last_file_costs_only_its_own_changes(primary: Cluster, tmp_path: Path) -> None:
     with open_standby_of_stalled_copy(tmp_path / "standby", primary) as standby:
         with primary.client() as client:

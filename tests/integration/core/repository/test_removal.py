@@ -297,7 +297,7 @@ def test_writer_lease_protects_reusable_objects(make_address: Addresses) -> None
 
 
 @RACES
-@pytest.mark.extended
+@pytest.mark.long
 def test_race_of_writer_with_listing_collector(make_address: Addresses) -> None:
     def prepare(world: SteppedRepository) -> None:
         make_snapshot(world)
@@ -319,7 +319,7 @@ def test_writer_rewrites_objects_being_swept(make_address: Addresses) -> None:
 
 
 @RACES
-@pytest.mark.extended
+@pytest.mark.long
 def test_race_of_two_collectors(make_address: Addresses) -> None:
     def prepare(world: SteppedRepository) -> None:
         make_snapshot(world)
@@ -331,7 +331,7 @@ def test_race_of_two_collectors(make_address: Addresses) -> None:
 
 
 @RACES
-@pytest.mark.extended
+@pytest.mark.long
 def test_paused_collector_resumes_after_its_garbage_is_rewritten(make_address: Addresses) -> None:
     """Meanwhile, another collector deleted the garbage, and a writer uploads the same content again."""
 

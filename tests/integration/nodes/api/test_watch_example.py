@@ -140,7 +140,7 @@ def draw_commands(rng: random.Random, replica: LoggingReplica, records: dict[RID
     return [entries.write(rng.choice(operations))]
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_guide_example_keeps_an_accurate_copy(tmp_path: Path) -> None:
     follow = load_watch_example()
     rng = random.Random(1)
