@@ -138,11 +138,16 @@ def list_sums(schema: Schema, class_name: str, engine: Engine) -> Iterator[tuple
 @pytest.mark.parametrize("database", [*IMPORTS, "every"])
 def test_parquet_readers_match_sql_counts_and_sums(cluster: Cluster, reader: Engine, database: str) -> None:
     export: Path = cluster.directory / database
-    datasets = json.loads((export / "_manifest.json").read_text())["datasets"]
+    manifest = json.loads((export / "_manifest.json").read_text())
+    datasets = manifest["datasets"]
     assert [dataset for dataset in datasets if dataset["unfit_values"]] == []
     with cluster.client(timeout_s=120) as client:
         schema = Schema(client.raw.get_definition(database))
-        assert sum(dataset["records"] for dataset in datasets) == sum(c.records for c in schema.definition.clusters)
+        assert set(manifest["omitted_classes"]) <= {"OUser", "ORole", "OSecurityPolicy"}
+        omitted_ids = {number for name in manifest["omitted_classes"] for number in schema.list_cluster_ids(name)}
+        assert sum(dataset["records"] for dataset in datasets) == schema.count_records(
+            schema.clusters.keys() - omitted_ids
+        )
         for class_name in (dataset["class_name"] for dataset in datasets if dataset["records"]):
             if class_name is None:
                 continue
