@@ -18,6 +18,8 @@ from tests.compat.upgrade.rolling import POLICY, Upgrade
 from tests.robustness.crashes.harness import CrashHarness
 from tests.support.e2e.people import DATABASE
 
+# One process runs these tests, because two must not build the last version at the same time.
+pytestmark = pytest.mark.xdist_group("upgrade")
 SEED = int(os.environ.get("SEED") or 1)
 THIS = Build("this")
 
