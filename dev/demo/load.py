@@ -21,7 +21,7 @@ from dev.demo.journal import Acknowledged, Journal, Request, RequestError
 from quiesce import RID, AsyncClient
 from quiesce.client import WriteResult
 from quiesce.errors import QuiesceError, StaleVersion
-from quiesce.records import create, decode_document, delete, update
+from quiesce.records import Long, create, decode_document, delete, update
 
 READ_SHARE = 0.8
 BATCH = 5
@@ -77,7 +77,8 @@ class Load:
         operations = []
         for rid, record in (await self._client.database(self._database).get(ids)).items():
             document = decode_document(record.body)
-            document["population"] = self._random.randrange(1, 40_000_000)
+            # The journal needs the stored bytes, so the value must already have the type of its property.
+            document["population"] = Long(self._random.randrange(1, 40_000_000))
             operations.append(update(rid, document, expected_version=record.version))
         answer = await self._client.database(self._database).write(operations)
         self._note(answer, [operation.update.body for operation in operations])
@@ -90,7 +91,7 @@ class Load:
                     "name": f"New city {self._count}-{i}",
                     "country": self._random.choice(self._countries),
                     "geonameid": 100_000_000 + self._count * BATCH + i,
-                    "population": i,
+                    "population": Long(i),
                 },
                 class_name="City",
             )
