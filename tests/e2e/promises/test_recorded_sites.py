@@ -236,6 +236,12 @@ def test_site_starts_from_its_directories(version: str, tmp_path: Path) -> None:
             check_policies(site, coordinator, site.policy_file, expected)
             assert [policy.proto.spec.name for policy in coordinator.policies.list() if policy.paused] == ["types"]
             assert_preserved(site_client.read_jobs(coordinator), expected["jobs"])
+            # The repositories are at new paths, where the cluster remembers each one only when it first uses it.
+            until(
+                lambda: all(status.proto.expected.id for status in coordinator.snapshots.list_repositories()),
+                60,
+                "the cluster remembers both repositories",
+            )
             assert_preserved(site_client.read_repositories(coordinator), expected["repositories"])
             check_new_backup(site, coordinator, expected)
         run(site, "users", "audit", "--verify")
