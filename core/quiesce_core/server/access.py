@@ -200,7 +200,7 @@ class Caller:
         return database not in self.reused_names and self._can_use_name(database)
 
     def can_use_past_database(self, database: str, database_id: int) -> bool:
-        """Return whether the caller's rights apply to a database in a backup. Pass id 0 for that of another cluster."""
+        """Return whether the caller's rights apply to a database in a backup. Pass id 0 if another cluster made it."""
         grant = self.grants.get(database)
         return (grant is None or database_id in grant.database_ids) and self._can_use_name(database)
 

@@ -378,7 +378,7 @@ def _check_security_classes(
     """Raise SecurityClassClosed if a schema change affects a security class, except to define it for an import."""
     security = old_schema.security
     if old_schema.importing and filled_clusters.isdisjoint(security.clusters):
-        # The import may be somebody else's, so its records must not be diverted into an open class.
+        # Another user may be running this import, so the caller must not move its records into an open class.
         security.check_clusters(sorted(security.clusters.keys() - new_schema.security.clusters.keys()))
     elif security or new_schema.security:
         check_security_unchanged(old_schema, new_schema, dropped_clusters)

@@ -170,7 +170,7 @@ class TemporaryCluster:
         self, assertions: Sequence[DrillAssertion], on_progress: Callable[[], None]
     ) -> list[str]:
         """Run the assertions in a child process. For each, return why it failed, or an empty string if it passed."""
-        # Whoever may write an assertion could otherwise guess a password hash, one result at a time.
+        # Close the security classes, because the results of assertions could reveal a password hash bit by bit.
         task = AssertionTask(self._address, assertions)
         child = await self._start_child(ASSERTION_CHECK, task, ASSERTION_S, closes_security=True)
         problems: list[str] = []

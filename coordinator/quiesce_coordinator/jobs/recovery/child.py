@@ -156,7 +156,7 @@ async def _authorize_source(client: DaemonClient, point: RecoveryPoint, job: Job
         return 0  # the engine reports this
     lineage = Lineage.from_member_list((await client.admin.members()).proto)
     source_id = source.id if lineage.includes(point.manifest) else 0
-    # Whoever uploads a file has its data already.
+    # An uploaded file needs no grant, because the uploader can already read it.
     if job.recovery.HasField("grant") and not request.upload_id and source_id not in job.recovery.grant.database_ids:
         raise build_suspension_error(job.user, request.database)
     return source_id

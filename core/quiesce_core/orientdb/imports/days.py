@@ -245,7 +245,8 @@ def _collect_date_fields(survey: ExportSurvey) -> dict[str, frozenset[str]]:
 
 
 def _list_class_names(text: bytes) -> set[bytes]:
-    """Return the JSON of each class name in a text. Usually all are the same, which counting shows much faster."""
+    """Return the JSON of each class name in a text."""
+    # Most texts contain only one class. Counting its name is much faster than matching every occurrence.
     first = _CLASS_NAME.search(text)
     if first is not None and text.count(first[0]) == text.count(b"@class"):
         return {first[1]}

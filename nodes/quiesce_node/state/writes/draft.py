@@ -35,7 +35,7 @@ class WriteDraft:
         self.schema = schema
         self.budget = budget
         self.strict_values = strict_values
-        # The security classes that this write must not touch. Whoever imports a database may load its users.
+        # The security classes that this write must not touch. An import of a new database may write to them.
         self.closed = schema.security if closes_security and not schema.importing else NOTHING_CLOSED
         # Set if a DATE may be stored in several forms, which count as one value. See `quiesce.date_keys`.
         self._zone = zone
