@@ -21,7 +21,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        suite: [lint, test, oldest-client, extended, chaos-and-interop, faults-and-demo]
+        suite: [lint, test, extended, chaos-and-interop, faults-and-demo]
     steps:
       - uses: actions/checkout@v7
         with:

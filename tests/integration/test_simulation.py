@@ -28,7 +28,7 @@ def counts() -> Counter[str]:
     return total
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_runs_reach_every_coverage_target(counts):
     assert counts["crashes"] > len(SEEDS)
     assert counts["terms"] > len(SEEDS)

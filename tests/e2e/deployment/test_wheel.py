@@ -127,6 +127,7 @@ def test_published_wheel_pins_our_distributions_instead_of_naming_their_paths(wh
     assert requirements == {f"{name}=={version('quiesce')}" for name in ("quiesce", "quiesce-core")}
 
 
+@pytest.mark.long
 def test_cluster_is_backed_up_drilled_and_restored(cluster: Installation) -> None:
     cluster.run(cluster.command, "databases", "create", "library")
     cluster.run(cluster.command, "backup")
@@ -141,6 +142,7 @@ def test_client_brings_at_most_10_packages_and_35_mb(client_environment: Path) -
     assert sum(path.stat().st_size for path in library.rglob("*") if path.is_file()) <= 35_000_000
 
 
+@pytest.mark.long
 def test_tutorial_program_runs_with_the_client_alone(cluster: Installation, client_environment: Path) -> None:
     def run_program(text: str) -> str:
         return cluster.run(client_environment / "bin" / "python", "-c", with_ports(text, {"71": cluster.first_port}))

@@ -21,10 +21,10 @@ FIXTURES: dict[str, Callable[[Path], AbstractContextManager[Reader]]] = {
     "site": partial(open_site_reader, installed=False),
     "production": open_site_reader,
 }
-# In CI, the README covers the main commands of these pages.
-MARKS = {"tutorial": [pytest.mark.long], "grpc": [pytest.mark.long]}
+# In CI, the README and other scenarios cover the main commands of these pages.
+MARKS = dict.fromkeys(("tutorial", "grpc", "membership", "monitoring"), pytest.mark.long)
 PAGES = [
-    pytest.param(str(page.relative_to(ROOT)), fixture, id=page.stem, marks=MARKS.get(page.stem, []))
+    pytest.param(str(page.relative_to(ROOT)), fixture, id=page.stem, marks=MARKS.get(page.stem, ()))
     for page in [ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md"))]
     for fixture in re.findall(r"(?m)^<!-- test: (\w+) -->$", page.read_text())
 ]

@@ -16,9 +16,7 @@ SILENCE_S = 12
 
 @pytest.mark.timeout(900)
 @pytest.mark.promise("P23", fault="the link to the bucket is slow, throttled and interrupted")
-@pytest.mark.parametrize(
-    "is_whole_plan", [False, pytest.param(True, marks=pytest.mark.extended)], ids=["backup", "all"]
-)
+@pytest.mark.parametrize("is_whole_plan", [False, pytest.param(True, marks=pytest.mark.long)], ids=["backup", "all"])
 def test_long_work_finishes_over_a_slow_and_interrupted_link(is_whole_plan: bool) -> None:
     find_minio()
     plan = replace(draw_plan(SEED), silence_s=SILENCE_S)

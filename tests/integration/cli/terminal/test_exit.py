@@ -41,7 +41,9 @@ class Interrupted:
 
 def run():
     Interrupted()
-    time.sleep(30)
+    # A signal that arrives just before a sleep begins does not end that sleep.
+    for _ in range(300):
+        time.sleep(0.1)
     return 0
 
 cli.run = run
