@@ -1,8 +1,8 @@
 """Keeps the only initial member of a cluster from creating a second cluster after it has lost its disk.
 
-The nodes that were added later are not in its configuration, so it has nobody to ask (compare bootstrap.py). It relies
-on a marker in the repository, which it writes before the cluster grows. The repository is optional, and may have been
-on the lost disk, so the node also listens for the calls of running members. See docs/decisions/0017.
+The nodes that were added later are not in its configuration, so it has nobody to ask (compare bootstrap.py). It needs
+two guards. Only a marker in the repository works while the other members are down or cut off. Only listening for their
+calls works if the node has no repository, or has lost it with its disk. See docs/decisions/0017.
 """
 
 import asyncio
