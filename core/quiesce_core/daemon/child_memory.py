@@ -11,7 +11,7 @@ import contextlib
 import math
 import resource
 import sys
-import time
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 from quiesce.durations import SLOW_POLL_S
@@ -26,8 +26,6 @@ _RESTORE_PROCESS_BYTES = 450 * MEBIBYTE
 # The guard looks more often as the free memory shrinks, assuming that it is used up at this rate, as earlyoom does.
 _MAX_GROWTH_BYTES_PER_S = 4_096 * MEBIBYTE
 _MIN_GUARD_PAUSE_S = 0.02
-# The kernel still frees a killed process's memory for a moment after it has stopped showing it.
-_RELEASE_S = 0.5
 
 
 def compute_child_budget(process: Path = OWN_PROCESS) -> int:
@@ -85,30 +83,28 @@ class MemoryGuard:
 
     def __init__(self) -> None:
         self._pids: set[int] = set()
-        # The latest victim, and when it was last seen with memory.
-        self._victim_pid = 0
-        self._victim_seen_s = -math.inf
+        self._has_victim = False
 
-    async def wait_until_chosen(self, pid: int) -> None:
-        """Return when the caller must kill this child. Cancel the call when the child has ended."""
+    async def watch_child(self, pid: int, kill: Callable[[], Awaitable[None]]) -> None:
+        """Call `kill` if this child becomes the victim. Cancel the call when the child has ended.
+
+        `kill` must wait until the child's memory is free, because the next victim can be chosen once it returns.
+        """
         self._pids.add(pid)
         try:
             while (spare_bytes := _compute_spare_bytes()) > 0 or pid != self._choose_victim():  # noqa: ASYNC110
                 # This polls, because a cgroup reports only that its limit was reached, which is too late.
                 await asyncio.sleep(min(max(spare_bytes / _MAX_GROWTH_BYTES_PER_S, _MIN_GUARD_PAUSE_S), SLOW_POLL_S))
-            self._victim_pid = pid
-            self._victim_seen_s = time.monotonic()
+            self._has_victim = True
+            try:
+                await kill()
+            finally:
+                self._has_victim = False
         finally:
             self._pids.discard(pid)
 
     def _choose_victim(self) -> int | None:
-        """Return the largest child, or None while the previous victim is still releasing its memory."""
-        now_s = time.monotonic()
-        if now_s >= self._victim_seen_s + _RELEASE_S:
-            return max(self._pids, key=_count_private_pages)
-        if _count_private_pages(self._victim_pid):
-            self._victim_seen_s = now_s
-        return None
+        return None if self._has_victim else max(self._pids, key=_count_private_pages)
 
 
 def _compute_spare_bytes() -> float:

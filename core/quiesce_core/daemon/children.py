@@ -280,9 +280,13 @@ class Child[Report]:
 
     async def _kill_if_memory_runs_out(self) -> None:
         if is_daemon_exposed():
-            await _memory_guard.wait_until_chosen(self.pid)
-            self._is_out_of_memory = True
-            self.send_signal(signal.SIGKILL)
+            await _memory_guard.watch_child(self.pid, self._kill_for_memory)
+
+    async def _kill_for_memory(self) -> None:
+        self._is_out_of_memory = True
+        self.send_signal(signal.SIGKILL)
+        # The kernel frees a process's memory before it closes its files, and the child's own children share its output.
+        await asyncio.wait([self._output_reader], timeout=_EXIT_TIMEOUT_S)
 
     async def _keep_last_output(self, stream: asyncio.StreamReader) -> None:
         while chunk := await stream.read(_LINE_BYTES):
