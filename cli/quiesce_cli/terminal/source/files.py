@@ -31,25 +31,25 @@ add_passphrase_option = click.option(
 def is_snapshot_file(argument: str) -> bool:
     """Return whether a SNAPSHOT argument is a file path rather than the name of a backup in a repository.
 
-    `latest` and generated ids are never paths, so a local file cannot shadow a real snapshot. Any other argument is a
-    path if the file exists, or if it can be neither an id nor a label, such as `./shop` or `shop.snapshot`.
+    An argument is a path if it can be neither an id nor a label, such as `./shop` or `shop.snapshot`. So a local file
+    never shadows a snapshot.
 
     Raises:
-        click.UsageError: the argument could be a short id, and is also the name of a file.
+        click.UsageError: the argument could be a short id or a label, and is also the name of a file.
     """
     from quiesce_core.repository.snapshots.names import is_valid_name
     from quiesce_core.snapshot.manifest import LATEST, is_generated_snapshot_id, is_snapshot_id
-    from quiesce_core.snapshot.short_ids import is_short_snapshot_id
 
     if argument in ("", LATEST) or is_generated_snapshot_id(argument):
         return False
-    exists = os.path.isfile(argument)  # noqa: PTH113 - `Path.is_file` fails for a label that is too long for a file
-    if is_short_snapshot_id(argument) and exists:
+    if not (is_snapshot_id(argument) or is_valid_name(argument)):
+        return True
+    if os.path.isfile(argument):  # noqa: PTH113 - `Path.is_file` fails for a label that is too long for a file
         raise click.UsageError(
-            f"`{argument}` is ambiguous: it can be a short snapshot id, or the file with this name. Write "
+            f"`{argument}` is ambiguous: it can be a label or a short snapshot id, or the file with this name. Write "
             f"./{argument} for the file, or the full id for the snapshot."
         )
-    return exists or not (is_snapshot_id(argument) or is_valid_name(argument))
+    return False
 
 
 def open_user_file(path: Path, passphrase_file: Path | None, *, check_packs: bool = True) -> RecoveryPoint:

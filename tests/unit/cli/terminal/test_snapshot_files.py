@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import click
 import pytest
 
 from quiesce_cli.terminal.output import Output
@@ -53,17 +54,19 @@ def test_file_is_saved_queried_compared_and_restored(capsys: Capture, monkeypatc
     assert (result["databases"], result["records"], result["encrypted"]) == (["blog", "people"], 3, True)
     assert run_json(capsys, *SAVE, "latest", "new.snapshot", "--database", "people", *SECRET)[0] == 0
     assert (
-        run_json(capsys, "snapshots", "diff", "old", "s1", "--database=people", "--repository=./repository", *SECRET)[0]
+        run_json(capsys, "snapshots", "diff", "./old", "s1", "--database=people", "--repository=./repository", *SECRET)[
+            0
+        ]
         == 0
     )
 
     monkeypatch.delenv("QUIESCE_KEY_FILE")
-    assert run_for_reason(capsys, "console", "--snapshot", "old", *QUERY) == "SNAPSHOT_FILE_LOCKED"
+    assert run_for_reason(capsys, "console", "--snapshot", "./old", *QUERY) == "SNAPSHOT_FILE_LOCKED"
     monkeypatch.setenv("QUIESCE_PASSPHRASE_FILE", "passphrase")
-    _, lines = run_json(capsys, "console", "--snapshot", "old", *QUERY, "-c", "CONNECT blog; SELECT FROM Post")
+    _, lines = run_json(capsys, "console", "--snapshot", "./old", *QUERY, "-c", "CONNECT blog; SELECT FROM Post")
     assert [line["fields"] for line in lines if line["type"] == "row"] == [{"n": 2}, {}]
-    assert run_json(capsys, "snapshots", "diff", "old", "new.snapshot", "--database", "people")[1][-2]["removed"] == 1
-    assert run_json(capsys, "export", "people", "people.json.gz", "--snapshot", "old")[1][-1]["records"] == 2
+    assert run_json(capsys, "snapshots", "diff", "./old", "new.snapshot", "--database", "people")[1][-2]["removed"] == 1
+    assert run_json(capsys, "export", "people", "people.json.gz", "--snapshot", "./old")[1][-1]["records"] == 2
 
     code, lines = run_json(capsys, "restore", "new.snapshot", "--data", "restored", "--nodes", "1")
     assert (code, lines[-1]["snapshot_id"], lines[-1]["databases"]) == (0, "s2", ["people"])
@@ -73,7 +76,7 @@ def test_file_is_saved_queried_compared_and_restored(capsys: Capture, monkeypatc
 
     Path("cut").write_bytes(Path("old").read_bytes()[:-1])
     Path("backup.zip").write_bytes(b"PK\x03\x04")
-    for file, reason in (("cut", "DAMAGED_SNAPSHOT_FILE"), ("backup.zip", "ORIENT_DB_BACKUP_FILE")):
+    for file, reason in (("./cut", "DAMAGED_SNAPSHOT_FILE"), ("./backup.zip", "ORIENT_DB_BACKUP_FILE")):
         for command in (("restore", file, "--data=new"), ("restore", file), ("console", "--snapshot", file, *QUERY)):
             assert run_for_reason(capsys, *command) == reason
     assert not Path("new").exists()
@@ -92,12 +95,17 @@ def test_passphrase_comes_from_the_terminal_unless_the_file_is_plain(
     assert not answers
 
 
-def test_local_file_does_not_shadow_a_snapshot_id() -> None:
-    names = ("latest", "20261123T104502Z-3fa9c1", "backup")
+def test_local_file_does_not_shadow_a_snapshot(capsys: Capture) -> None:
+    names = ("latest", "20261123T104502Z-3fa9c1", "3fa9c1", "backup", "before v1.2")
     assert not any(map(snapshot_files.is_snapshot_file, names))
     for name in names:
         Path(name).touch()
-    assert list(filter(snapshot_files.is_snapshot_file, names)) == ["backup"]
+    assert not any(map(snapshot_files.is_snapshot_file, names[:2]))
+    for name in names[2:]:
+        with pytest.raises(click.UsageError, match=f"Write ./{name} for the file"):
+            snapshot_files.is_snapshot_file(name)
+        assert snapshot_files.is_snapshot_file(f"./{name}")
+    assert run_for_reason(capsys, "restore", "backup", "--data", "data") == "DAMAGED_SNAPSHOT_FILE"
 
 
 def test_recover_refuses_empty_names_before_it_connects(capsys: Capture) -> None:

@@ -253,8 +253,13 @@ def restore_snapshot(
         )
     if data and members:
         raise click.UsageError("--data and --member cannot be used together.")
-    # With --repository, SNAPSHOT is never a file name.
-    file = None if source.repository else source.file
+    if source.repository:
+        file = None
+    elif data and source.snapshot != "latest" and os.path.isfile(source.snapshot):  # noqa: PTH113 - as in `source.file`
+        # Without a repository, the name cannot be a label.
+        file = Path(source.snapshot)
+    else:
+        file = source.file
     if file and (bucket_time is not None or source.source_cluster):
         raise click.UsageError("--bucket-time and --source-cluster do not apply to a snapshot file.")
     if data and not (source.repository or file):
