@@ -96,7 +96,7 @@ from quiesce_core.repository.storage.waiting import start_in_thread
 from quiesce_core.server.admission import Intake
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from quiesce_core.server.daemon_client import DaemonClient
-from quiesce_core.server.role_guard import build_role_check
+from quiesce_core.server.role_guard import build_role_check, build_token_check
 from quiesce_core.server.server import RpcServer
 
 log = structlog.get_logger()
@@ -218,6 +218,7 @@ class RunningCoordinator:
             wrap_handler=self._forwarder.wrap_handler,
             hook_builders=[
                 partial(build_role_check, client.admin.get_replication),
+                partial(build_token_check, client.admin.get_replication),
                 MainRepository(context, self._monitor).build_hook,
             ],
         )

@@ -29,6 +29,8 @@ _KEEPS_ADMINISTRATOR_LEVEL = 5
 _STRICT_VALUES_LEVEL = 6
 # The level that `Command.closes_security` and `Change.security_clusters` require.
 _SECURITY_CLASSES_LEVEL = 6
+# The level that `ChangeAccount.fails_if_demoted` and `ReplaceDefinitionRequest.statement_continues` require.
+_SWITCHOVER_LEVEL = 6
 
 
 def compute_next_level(
@@ -55,7 +57,8 @@ def get_required_level(command: Command) -> int:
     security_level = _SECURITY_CLASSES_LEVEL if command.closes_security else 0
     identity_level = GRANT_LEVEL if command.publish_recovered.source_former_ids else 0
     values_level = _STRICT_VALUES_LEVEL if command.zone_offsets else 0
-    field_levels = (field_level, security_level, identity_level, values_level)
+    account_level = _SWITCHOVER_LEVEL if command.change_account.fails_if_demoted else 0
+    field_levels = (field_level, security_level, identity_level, values_level, account_level)
     return max(command.level, command.raise_level.level, type_level, *field_levels)
 
 
@@ -77,6 +80,16 @@ def has_strict_values(cluster_level: ClusterLevel) -> bool:
 def guards_security_classes(cluster_level: ClusterLevel) -> bool:
     """Return whether all members can apply `Command.closes_security`, and set `Change.security_clusters`."""
     return cluster_level.level >= _SECURITY_CLASSES_LEVEL
+
+
+def can_fence_accounts(cluster_level: ClusterLevel) -> bool:
+    """Return whether all members can apply `ChangeAccount.fails_if_demoted`."""
+    return cluster_level.level >= _SWITCHOVER_LEVEL
+
+
+def marks_continued_schema_steps(cluster_level: ClusterLevel) -> bool:
+    """Return whether all members copy `ReplaceDefinitionRequest.statement_continues` to the change log."""
+    return cluster_level.level >= _SWITCHOVER_LEVEL
 
 
 def binds_grants(cluster_level: ClusterLevel) -> bool:

@@ -50,6 +50,7 @@ from quiesce_core.server.access import CALLER, has_right
 from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context, get_remaining_timeout_s
 from quiesce_core.server.majority import compute_changes_digest
+from quiesce_core.server.role_guard import check_token_is_current
 from quiesce_core.server.shares import PRINCIPAL, EvictableBlock
 from quiesce_core.snapshot.checksums import EMPTY_CHECKSUM, sum_checksums
 from quiesce_node.api.validation import validate_database_name
@@ -333,10 +334,11 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
                     barrier_due_s = time.monotonic() + PROGRESS_INTERVAL_S
 
     def _check_cluster_not_replaced(self, watch: _Watch) -> None:
-        """Raise ClusterReplaced once a watch has sent the last write of a replaced cluster. The archiver is exempt."""
+        """Raise ClusterReplaced at once for a user, and after the last write for others. The archiver is exempt."""
         replication = self._state.store.state.replication
         if watch.is_archiver or not replication.successor_id:
             return
+        check_token_is_current(replication)
         if watch.position >= ChangePosition.from_message(replication.demoted_at):
             raise ClusterReplaced(successor_id=replication.successor_id)
 

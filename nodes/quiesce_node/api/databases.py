@@ -17,6 +17,7 @@ from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import CALLER, Caller, select_closed
 from quiesce_core.server.admission import get_max_response_bytes, paginate
 from quiesce_core.server.calls import Context
+from quiesce_core.server.role_guard import has_user_token
 from quiesce_core.server.shares import PRINCIPAL
 from quiesce_node.api.validation import (
     needs_stepwise_index_build,
@@ -136,7 +137,8 @@ class DatabasesService(databases_pb2_grpc.DatabasesServicer, database_recovery_p
         consistency = records_pb2.READ_CONSISTENCY_STALE if request.stale else records_pb2.READ_CONSISTENCY_LINEARIZABLE
         async with self._calls.admit_read(context) as timeout_s:
             # The complete list includes `system`. The coordinator needs it even after the cluster was replaced.
-            with await self._reads.open_view(consistency, timeout_s, for_user_data=not request.all) as view:
+            for_user_data = not request.all or has_user_token()
+            with await self._reads.open_view(consistency, timeout_s, for_user_data=for_user_data) as view:
                 async with self._scheduler.run_inline(view):
                     listed: Iterable[databases_pb2.Database] = view.list_databases()
                     if not request.all:

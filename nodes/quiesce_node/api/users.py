@@ -54,7 +54,7 @@ from quiesce_core.server.calls import Context, find_origin, get_remaining_timeou
 from quiesce_core.server.log_in_delays import LogInDelays, LogInSource
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController, EvictableBlock, Pool, Principal
 from quiesce_node.api.views import ViewProvider
-from quiesce_node.levels import can_keep_administrator
+from quiesce_node.levels import can_fence_accounts, can_keep_administrator
 from quiesce_node.raft.timing import BarrierTimer
 from quiesce_node.serving.calls import ClientCalls
 from quiesce_node.serving.proposals import Proposer
@@ -340,7 +340,7 @@ class UsersService(users_pb2_grpc.UsersServicer):
             changed.user.tokens.extend(remaining_tokens)
             return changed
 
-        await self._change_account(context, name, remove_tokens)
+        await self._change_account(context, name, remove_tokens, is_local=not request.user)
         return users_pb2.RevokeTokensResponse()
 
     def _check_may_hash(self, context: Context) -> None:
@@ -387,7 +387,7 @@ class UsersService(users_pb2_grpc.UsersServicer):
             changed.user.tokens.extend([*valid_tokens, info])
             return changed
 
-        await self._change_account(context, name, append_token)
+        await self._change_account(context, name, append_token, is_local=verified_account is not None)
         # The stored id is the token's full hash, of which clients only get to see a prefix.
         info.id = info.id[:_TOKEN_ID_CHARACTERS]
         return Token(token=token, info=info)
@@ -400,12 +400,14 @@ class UsersService(users_pb2_grpc.UsersServicer):
         *,
         delete: bool = False,
         grants: bool = False,
+        is_local: bool = False,
     ) -> User:
         """Create, update or delete an account with compare-and-swap, retrying after a concurrent modification.
 
         `change` receives a copy of the account, or None if it does not exist, and returns the new account. The caller
         must be allowed to manage the user both before and after the change. With `grants`, the user's list of databases
-        is granted anew. Return the user without token hashes.
+        is granted anew. `is_local` marks a login or logout, which need not reach a successor cluster. Return the user
+        without token hashes.
         """
         self._calls.check_cluster_id(context)
         if grants:
@@ -429,6 +431,8 @@ class UsersService(users_pb2_grpc.UsersServicer):
             command = ChangeAccount(
                 account=changed, delete=delete, expected_version=current_account.version if current_account else 0
             )
+            # The role was checked when the call began, but only the state machine can see a concurrent demotion.
+            command.fails_if_demoted = not is_local and can_fence_accounts(self._state.level)
             # With the cluster's keys, the caller keeps its access without any administrator.
             caller = CALLER.get()
             if caller is not None and RIGHT_COORDINATE not in caller.rights:

@@ -39,6 +39,7 @@ from quiesce_core.server.access import CALLER, check_not_revoked, select_closed
 from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context, get_caller_timeout_s, get_remaining_timeout_s
 from quiesce_core.server.measurements import record_first_answer
+from quiesce_core.server.role_guard import check_token_is_current
 from quiesce_core.server.shares import PRINCIPAL, Principal
 from quiesce_node.api.validation import validate_database_name
 from quiesce_node.raft import Consensus
@@ -100,9 +101,10 @@ class ViewProvider:
         Raises:
             NoLeader, DeadlineExceeded: a quorum did not confirm in time that this node is up to date.
             DeadlineExceeded: this node did not apply `min_index` in time.
-            ClusterReplaced: the read is linearizable and `for_user_data`, and a successor cluster may have newer
-                writes. Internal state stays readable, because the coordinator still archives and reports status.
-            PromotionCheckPending: for such a read, it is not known yet whether a successor exists.
+            ClusterReplaced: the read is `for_user_data`, and a successor cluster may have newer writes, or may have
+                revoked the token of a stale read. Internal state stays readable, because the coordinator still archives
+                and reports status.
+            PromotionCheckPending: for such a linearizable read, it is not known yet whether a successor exists.
         """
         deadline = time.monotonic() + timeout_s
         if consistency != records_pb2.READ_CONSISTENCY_STALE:
@@ -111,6 +113,8 @@ class ViewProvider:
             await self._consensus.await_read_barrier(timeout_s=timeout_s)
             if for_user_data and (successor_id := self._state.store.state.replication.successor_id):
                 raise ClusterReplaced(successor_id=successor_id)
+        elif for_user_data and (replication := self._state.store.state.replication).successor_id:
+            check_token_is_current(replication)
         if min_index:
             await self._applied.wait(min_index, max(0.0, deadline - time.monotonic()))
         return self._state.store.open_view()

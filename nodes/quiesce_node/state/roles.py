@@ -51,7 +51,7 @@ def check_role_allows(replication: Replication, command: Command) -> None:
         # A standby cannot enable its change log, which would be missing the changes replayed from the archive.
         if changes_data or command.set_change_log.enabled:
             raise build_read_only_error(replication)
-    elif changes_data or command.HasField("build_index"):
+    elif changes_data or command.HasField("build_index") or command.change_account.fails_if_demoted:
         raise build_read_only_error(replication)
 
 

@@ -1147,6 +1147,7 @@ class ChangeAccount(_message.Message):
     EXPECTED_VERSION_FIELD_NUMBER: _builtins.int
     IS_FIRST_ADMIN_FIELD_NUMBER: _builtins.int
     KEEPS_ADMINISTRATOR_FIELD_NUMBER: _builtins.int
+    FAILS_IF_DEMOTED_FIELD_NUMBER: _builtins.int
     delete: _builtins.bool
     expected_version: _builtins.int
     """The command fails unless the account is still at this version. 0 means that the user must not exist."""
@@ -1156,6 +1157,10 @@ class ChangeAccount(_message.Message):
     """
     keeps_administrator: _builtins.bool
     """The command fails if it would leave the cluster without an administrator. Requires cluster level 5."""
+    fails_if_demoted: _builtins.bool
+    """The command fails on a demoted cluster, whose successor would never receive it. Not set for logins and logouts.
+    Requires cluster level 6.
+    """
     @_builtins.property
     def account(self) -> Global___Account: ...
     def __init__(
@@ -1166,10 +1171,11 @@ class ChangeAccount(_message.Message):
         expected_version: _builtins.int = ...,
         is_first_admin: _builtins.bool = ...,
         keeps_administrator: _builtins.bool = ...,
+        fails_if_demoted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["account", b"account"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "delete", b"delete", "expected_version", b"expected_version", "is_first_admin", b"is_first_admin", "keeps_administrator", b"keeps_administrator"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "delete", b"delete", "expected_version", b"expected_version", "fails_if_demoted", b"fails_if_demoted", "is_first_admin", b"is_first_admin", "keeps_administrator", b"keeps_administrator"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

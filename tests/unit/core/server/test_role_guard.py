@@ -8,11 +8,13 @@ from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import Message
 
 from dev.harness.protocol import list_methods
-from quiesce.errors import ReadOnlyCluster
+from quiesce.errors import ClusterReplaced, ReadOnlyCluster
+from quiesce.v1.access_pb2 import ROLE_ADMIN
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_DEMOTED, CLUSTER_ROLE_PRIMARY, CLUSTER_ROLE_STANDBY, Replication
 from quiesce.v1.retention_pb2 import CollectGarbageRequest
-from quiesce.v1.users_pb2 import RevokeTokensRequest
-from quiesce_core.server.role_guard import build_role_check
+from quiesce.v1.users_pb2 import RevokeTokensRequest, User
+from quiesce_core.server.access import ALL_RIGHTS, CALLER, Caller
+from quiesce_core.server.role_guard import build_role_check, build_token_check
 
 USERS = {f"Users/{name}" for name in ("Create", "Update", "SetPassword", "Delete", "CreateToken", "RevokeTokens")}
 POLICIES = {f"Policies/{name}" for name in ("Create", "Update", "Apply", "Delete")}
@@ -60,3 +62,19 @@ async def test_standby_accepts_log_outs_and_dry_runs() -> None:
     assert await is_refused(STANDBY, "Users/RevokeTokens", RevokeTokensRequest(user="web"))
     assert not await is_refused(STANDBY, "Retention/Collect", CollectGarbageRequest(dry_run=True))
     assert await is_refused(STANDBY, "Retention/Collect", CollectGarbageRequest())
+
+
+@pytest.mark.parametrize(
+    "method", ["SnapshotRecords/ReadPages", "SnapshotRecords/GetHistory", "Query/Select", "Recoveries/Run"]
+)
+async def test_coordinator_of_a_replaced_cluster_shows_records_only_with_its_keys(method: str) -> None:
+    replication = Replication(role=CLUSTER_ROLE_DEMOTED)
+    check = build_token_check(AsyncMock(return_value=replication), PATHS[method])
+    assert check is not None
+    CALLER.set(Caller.from_user(User(name="ada", roles=[ROLE_ADMIN])))
+    await check(Empty())
+    replication.successor_id = "b"
+    with pytest.raises(ClusterReplaced):
+        await check(Empty())
+    CALLER.set(Caller("key-holder", ALL_RIGHTS))
+    await check(Empty())

@@ -15,11 +15,13 @@ from hypothesis import strategies as st
 
 from dev.harness.waiting import async_until
 from quiesce.errors import (
+    ClusterReplaced,
     InvalidRequest,
     LogInFailed,
     NoLeader,
     NotAllowed,
     NotApplied,
+    ReadOnlyCluster,
     SessionExpired,
     TooManyLogIns,
     UnknownUser,
@@ -33,7 +35,7 @@ from quiesce.v1.access_pb2 import RIGHT_PUBLIC, ROLE_ADMIN, ROLE_BACKUP, ROLE_PU
 from quiesce.v1.audit_pb2 import ListAuditEntriesRequest
 from quiesce.v1.databases_pb2 import ClassDefinition, Database, RecordCluster
 from quiesce.v1.node_pb2 import ClusterLevel
-from quiesce.v1.records_pb2 import OpenSessionRequest, WriteRequest
+from quiesce.v1.records_pb2 import READ_CONSISTENCY_STALE, OpenSessionRequest, WriteRequest
 from quiesce.v1.users_pb2 import (
     CreateTokenRequest,
     CreateUserRequest,
@@ -62,9 +64,12 @@ from quiesce_node.api import users
 from quiesce_node.api.databases import filter_visible_databases
 from quiesce_node.api.users import UsersService
 from quiesce_node.api.views import ViewProvider
+from quiesce_node.levels import LEVEL
 from quiesce_node.raft.timing import BarrierTimer
+from quiesce_node.serving.proposals import raise_on_failure
 from tests.support.nodes.entries import Replica, command
 from tests.support.nodes.records_node import FakeCallContext
+from tests.support.nodes.standby import demote
 from tests.support.sampling import examples
 
 
@@ -163,7 +168,7 @@ class FakeLeader:
         pass
 
     async def propose(self, *, change_account: ChangeAccount, timeout_s: float) -> None:
-        self._replica.apply_ok(command(change_account=change_account))
+        raise_on_failure(self._replica(command(change_account=change_account))[0])
 
 
 class FakeContext:
@@ -225,6 +230,45 @@ async def test_token_hashes_are_hidden_and_tokens_are_revoked_by_id(tmp_path: Pa
     for token_id in (first.info.id, hash_token(second.token)):
         await service.RevokeTokens(RevokeTokensRequest(user="ada", id=token_id), context)
     assert not replica.state.store.state.accounts["ada"].user.tokens
+
+
+async def test_change_that_is_applied_after_a_demotion_is_refused(tmp_path: Path) -> None:
+    """The service is called without its role check, as if the demotion had followed that check."""
+    replica = Replica(tmp_path)
+    replica.apply_ok(command(raise_level=ClusterLevel(level=LEVEL)))
+    leader: Any = FakeLeader(replica)
+    service = UsersService(leader, leader, leader, replica.state)
+    context: Any = FakeContext()
+    CALLER.set(Caller("ada", ALL_RIGHTS))
+    credentials = {"name": "ada", "password": "long enough"}
+    await service.Create(CreateUserRequest(**credentials), context)
+    replica.apply_ok(demote())
+
+    login = await service.LogIn(LogInRequest(**credentials), context)
+    with pytest.raises(ReadOnlyCluster):
+        await service.RevokeTokens(RevokeTokensRequest(user="ada"), context)
+    with pytest.raises(ReadOnlyCluster):
+        await service.CreateToken(CreateTokenRequest(user="ada"), context)
+    context.invocation_metadata = lambda: [(AUTHORIZATION, BEARER + login.token)]
+    await service.RevokeTokens(RevokeTokensRequest(), context)
+    assert not replica.state.store.state.accounts["ada"].user.tokens
+
+
+async def test_replaced_cluster_serves_stale_reads_only_with_its_keys(tmp_path: Path) -> None:
+    replica = Replica(tmp_path)
+    reads = ViewProvider(Mock(), replica.state, Mock())
+
+    async def read_as(caller: Caller) -> None:
+        CALLER.set(caller)
+        (await reads.open_view(READ_CONSISTENCY_STALE, 1, for_user_data=True)).close()
+
+    administrator = Caller.from_user(User(name="ada", roles=[ROLE_ADMIN]))
+    replica.apply_ok(demote())
+    await read_as(administrator)
+    replica.apply_ok(demote("c2"))
+    with pytest.raises(ClusterReplaced):
+        await read_as(administrator)
+    await read_as(Caller("key-holder", ALL_RIGHTS))
 
 
 async def test_a_session_belongs_to_the_user_who_has_opened_it(tmp_path: Path) -> None:
