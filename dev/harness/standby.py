@@ -43,7 +43,7 @@ def keep_policies_paused(standby: RunningCluster) -> None:
         async with DaemonClient(standby.addresses.split(",")) as client:
             store = PolicyStore(client)
             for policy in await store.load_policies():
-                await store.update_policy(policy.spec.name, partial(replace, was_paused=True))
+                await store.update_policy(policy.spec.name, partial(replace, was_paused=True, changed_ms=1))
 
     asyncio.run(mark_policies())
 

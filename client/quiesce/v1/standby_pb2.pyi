@@ -186,6 +186,9 @@ class PromoteResponse(_message.Message):
     WARNINGS_FIELD_NUMBER: _builtins.int
     PAUSED_POLICIES_FIELD_NUMBER: _builtins.int
     RESUMED_POLICIES_FIELD_NUMBER: _builtins.int
+    POLICIES_MS_FIELD_NUMBER: _builtins.int
+    policies_ms: _builtins.int
+    """The time of the old primary's snapshot from which this call has loaded the policies, in Unix milliseconds, or 0."""
     @_builtins.property
     def replication(self) -> _changes_pb2.Replication: ...
     @_builtins.property
@@ -209,10 +212,11 @@ class PromoteResponse(_message.Message):
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         paused_policies: _abc.Iterable[_builtins.str] | None = ...,
         resumed_policies: _abc.Iterable[_builtins.str] | None = ...,
+        policies_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["replication", b"replication"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["paused_policies", b"paused_policies", "replication", b"replication", "resumed_policies", b"resumed_policies", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["paused_policies", b"paused_policies", "policies_ms", b"policies_ms", "replication", b"replication", "resumed_policies", b"resumed_policies", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

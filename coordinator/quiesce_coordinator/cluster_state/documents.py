@@ -62,6 +62,10 @@ class StoredDocument[Value]:
         self.unconfirmed_value = None
 
 
+# A value to write, with its stored document, or None if it is new.
+type DocumentChange[Value] = tuple[StoredDocument[Value] | None, Value]
+
+
 class JointUpdate[Value](NamedTuple):
     """An update to an uncached document, committed in the same transaction as the main write."""
 
@@ -176,8 +180,10 @@ class DocumentStore[Value]:
         elif value != entry.value:
             await self.compare_and_set(entry, value)
 
-    async def put_all(self, changes: Sequence[tuple[StoredDocument[Value] | None, Value]]) -> None:
-        """Write several documents in one transaction. Each value comes with its stored document, or None if it is new.
+    async def put_all(
+        self, changes: Sequence[DocumentChange[Value]], removals: Sequence[StoredDocument[Value]] = ()
+    ) -> None:
+        """Write several documents, and remove others, in one transaction.
 
         Raises:
             DuplicateKey, StaleVersion, UnknownRecord: another process created, changed or removed one of them.
@@ -185,6 +191,7 @@ class DocumentStore[Value]:
         operations = [
             self._build_create(value) if entry is None else self.build_update(entry, value) for entry, value in changes
         ]
+        operations += (records.delete(entry.rid, expected_version=entry.version) for entry in removals)
         try:
             await self._write(operations)
         except OutcomeUnknown:
@@ -253,9 +260,11 @@ class CachedDocumentStore[Value](DocumentStore[Value]):
     async def _read_records(self) -> list[RawRecord]:
         return await self._cache.read_records(self._class.name, needs_majority=self._needs_majority)
 
-    async def put_all(self, changes: Sequence[tuple[StoredDocument[Value] | None, Value]]) -> None:
+    async def put_all(
+        self, changes: Sequence[DocumentChange[Value]], removals: Sequence[StoredDocument[Value]] = ()
+    ) -> None:
         """Write several documents in one transaction. The cache learns of all but the first when it is validated."""
-        await super().put_all(changes)
+        await super().put_all(changes, removals)
         self._cache.invalidate()
 
     async def _write(self, operations: Sequence[Operation]) -> Sequence[WrittenRecord]:

@@ -122,6 +122,11 @@ class BackupPolicy:
         return self.paused and not self.backups.since_ms
 
     @property
+    def is_as_restored(self) -> bool:
+        """Whether the policy has been neither resumed nor changed since the cluster was restored."""
+        return self.is_paused_since_restore and not self.changed_ms
+
+    @property
     def resumes_at_promotion(self) -> bool:
         """Whether the policy was active in the original cluster, and only the restore has paused it."""
         return self.is_paused_since_restore and not self.was_paused

@@ -6,6 +6,7 @@ from quiesce.errors import UnknownPolicy
 from quiesce_coordinator.cluster_state.document_classes import JsonDocumentClass
 from quiesce_coordinator.cluster_state.documents import (
     ConfirmedDocumentStore,
+    DocumentChange,
     StoredDocument,
     retry_on_conflict,
 )
@@ -62,10 +63,12 @@ class PolicyStore(ConfirmedDocumentStore[BackupPolicy]):
         policy = find_continuous_policy(await self.load_policies())
         return policy is not None and policy.paused
 
-    async def put_all(self, changes: Sequence[tuple[StoredDocument[BackupPolicy] | None, BackupPolicy]]) -> None:
-        """Create and change several policies in one transaction."""
+    async def put_all(
+        self, changes: Sequence[DocumentChange[BackupPolicy]], removals: Sequence[StoredDocument[BackupPolicy]] = ()
+    ) -> None:
+        """Create, change and delete several policies in one transaction."""
         await self.ensure_class()
-        await super().put_all(changes)
+        await super().put_all(changes, removals)
         self.changed.notify()
 
     async def list_policies(self) -> list[StoredDocument[BackupPolicy]]:

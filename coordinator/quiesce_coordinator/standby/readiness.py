@@ -7,6 +7,7 @@ and waits until a standby reaches it. The cluster keeps accepting writes in the 
 import asyncio
 import contextlib
 import time
+from functools import partial
 
 from quiesce.durations import POLL_S, SLOW_POLL_S
 from quiesce.errors import QuiesceError, RoleChangeRefused, SwitchoverNotReady
@@ -14,6 +15,7 @@ from quiesce.records.changes import ChangePosition
 from quiesce.text import format_age
 from quiesce_coordinator.cluster_state.standbys import KnownStandby, StandbyRosterStore
 from quiesce_coordinator.scheduling.policies import BackupPolicy
+from quiesce_coordinator.standby.resumption import decode_policies, find_newest_policies
 from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkQueue
 from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
 from quiesce_core.base.waiting import poll_until
@@ -108,7 +110,7 @@ class SwitchoverCheck:
             return f"{name} has not sent a new report. The last one arrived {age}."
         if report.position < self._position:
             return f"{name} has reached position {report.position} of {self._position}."
-        return ""
+        return await self._check_policies(standby.repository)
 
     async def _wait_for_repository(self, name: str, wait_s: float) -> str:
         """Wait until a repository reaches the position, and return "". On a timeout, return the reason instead."""
@@ -134,7 +136,23 @@ class SwitchoverCheck:
             return failure
         if end is None or end.position < self._position:
             return f"Repository {name} has not yet received the changes up to position {self._position}."
-        return ""
+        return await self._check_policies(name)
+
+    async def _check_policies(self, name: str) -> str:
+        """Return why a promotion would find outdated policies in a repository, or ""."""
+        timeline_id = await self._context.lineage_checker.fetch_timeline_id()
+        try:
+            repository = self._context.repositories.get(name)
+            manifest = await repository.run(partial(find_newest_policies, timeline_id=timeline_id))
+        except QuiesceError as error:
+            return f"Repository {name} cannot be read: {error.message()}"
+        current = [(policy.spec, policy.paused) for policy in await self._context.policies.load_policies()]
+        if manifest is None or current == [(policy.spec, policy.was_paused) for policy in decode_policies(manifest)]:
+            return ""
+        return (
+            f"The policies have changed since the last snapshot in repository {name}, from which a standby takes them. "
+            f"Run `quiesce backup --policy {self._policy.spec.name}`."
+        )
 
     async def _check_delivery(self, name: str) -> str:
         """Return why new changes cannot reach a repository, or "". On an idle cluster, positions do not reveal this."""

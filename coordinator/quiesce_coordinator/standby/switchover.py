@@ -46,6 +46,7 @@ from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
 from quiesce_core.base.event_log import warn_on_error
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.waiting import retry
+from quiesce_core.recovery.undo_ids import is_job_statement
 from quiesce_core.repository import Repository
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.promotions import PromotionMarker, PromotionMarkers
@@ -212,7 +213,7 @@ class StandbyService(StandbyServicer):
         if not request.dry_run:
             # The policies of a staging standby name the repositories of production.
             if not replication.source.staging:
-                resumption = await resume_policies(self._context)
+                resumption = await resume_policies(self._context, replication.source.timeline_id)
             warnings += resumption.warnings
             databases = await self._client.raw.list_databases(all=True)
             for database in databases:
@@ -222,6 +223,7 @@ class StandbyService(StandbyServicer):
             replication=replication,
             warnings=islice(dict.fromkeys(warnings), _MAX_WARNINGS),
             resumed_policies=resumption.resumed,
+            policies_ms=resumption.snapshot_ms,
             paused_policies=[policy.spec.name for policy in await self._policies.load_policies() if policy.paused],
         )
 
@@ -349,9 +351,13 @@ def _describe_interrupted_statements(replication: Replication, database: Databas
         if statement.database_id != database.id:
             continue
         statement_id = format_statement_id(statement.statement_id)
+        if is_job_statement(statement.statement_id):
+            remedy = "It was an undo or a recovery. Unless you have already repeated that command, run it again."
+        else:
+            remedy = f"To revert it, resume the policies and run `quiesce undo {statement_id}`."
         yield (
             f"Statement {statement_id} in database `{database.name}` was interrupted and is only partially applied. "
-            f"To revert it, resume the policies and run `quiesce undo {statement_id}`."
+            f"{remedy}"
         )
 
 

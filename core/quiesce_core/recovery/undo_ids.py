@@ -38,6 +38,11 @@ def is_undo(statement_id: int) -> bool:
     return statement_id & _SUFFIX_MASK in (_UNDO, _OLD_UNDO)
 
 
+def is_job_statement(statement_id: int) -> bool:
+    """Return whether a statement is an undo or a partial recovery."""
+    return is_undo(statement_id) or is_recovery(statement_id)
+
+
 def _derive_id(job_id: str, suffix: int) -> int:
     job_hash = int.from_bytes(hashlib.blake2b(job_id.encode(), digest_size=8).digest())
     return job_hash & ~_SUFFIX_MASK | suffix

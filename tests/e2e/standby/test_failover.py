@@ -63,21 +63,27 @@ def test_failover_uses_all_repositories_and_reports_what_is_missing(primary: Clu
                 client.database(DATABASE).write([update(_FIRST_PERSON, document, expected_version=lost_version)])
 
 
-def test_promotion_resumes_the_policies_that_were_active_and_can_write(tmp_path: Path) -> None:
+def test_promotion_resumes_the_latest_policies_that_were_active_and_can_write(tmp_path: Path) -> None:
     with Cluster(tmp_path / "primary", size=1, repositories=["local"]) as primary:
         run = Shop(primary).run
         yearly = ("--cron", "0 0 1 1 *")
         run("policies", "create", "idle", *yearly)
-        run("policies", "update", "idle", "--pause")
-        run("policies", "create", "onsite", *yearly, "--repository", "local")
+        run("policies", "create", "deleted", *yearly)
         turn_on(primary)
         options = {"repository": str(primary.repository), "repositories": f"local={tmp_path / 'lost'}"}
         with Cluster(tmp_path / "standby", size=1, await_restore=True, coordinator_options=options) as standby:
             seed_standby(standby)
+            run("policies", "update", "idle", "--pause")
+            run("policies", "delete", "deleted", "--yes")
+            run("policies", "create", "onsite", *yearly, "--repository", "local")
+            refusal = Shop(primary).try_run("standby", "demote", "--allow-undeclared", "--yes", "--wait", "1s")
+            assert "The policies have changed since the last snapshot" in " ".join(refusal.error.split())
+            run("backup", "--policy", CONTINUOUS_POLICY)
             primary.kill()
             result = json.loads(Shop(standby).run(*_PROMOTE, "--output", "json").splitlines()[-1])
             assert (result["resumed_policies"], result["paused_policies"]) == ([CONTINUOUS_POLICY], ["idle", "onsite"])
             assert "`onsite` stays paused, because repository `local` cannot be written" in str(result["warnings"])
+            assert result["policies_ms"]
             wait_until_restorable(standby)
 
             # Repeating the promotion does not overrule the operator.

@@ -55,6 +55,7 @@ def first_site(tmp_path: Path, receiver: HttpReceiver) -> Iterator[Shop]:
     with open_shop(tmp_path / "first", repositories=["offsite"], metrics=True, coordinator_options=options) as shop:
         shorten_waits(shop.cluster)
         shop.run("policies", "update", CONTINUOUS_POLICY, "--copy-to", "offsite", "--retry-pause", "1h")
+        shop.run("backup", "--policy", CONTINUOUS_POLICY)
         wait_for_report(
             shop.cluster,
             lambda report: report.archive.copies and report.archive.copies[0].HasField("restorable"),

@@ -6,7 +6,7 @@ from functools import partial
 import click
 
 from quiesce.records.changes import ChangePosition
-from quiesce.text import format_amount, format_exact_time
+from quiesce.text import format_amount, format_exact_time, format_time
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_STANDBY
 from quiesce.v1.standby_pb2 import PromoteResponse
 from quiesce_cli.terminal.clients import connect_coordinator
@@ -178,6 +178,8 @@ def promote_standby(
     lines = [f"Promoted. The data includes the old primary's writes up to {_format_reached(result)}."]
     if result.resumed_policies:
         lines.append(f"Resumed policies: {', '.join(result.resumed_policies)}.")
+    if result.policies_ms:
+        lines.append(f"The policies come from the old primary's snapshot of {format_time(result.policies_ms)}.")
     lines += (f"Warning: {warning}" for warning in result.warnings)
     if result.paused_policies and not result.replication.source.staging:
         commands = (shlex.join(["quiesce", "policies", "update", name, "--resume"]) for name in result.paused_policies)
