@@ -1294,12 +1294,15 @@ class PromoteResponse(Model[standby_pb2.PromoteResponse], message=standby_pb2.Pr
         paused_policies: ``list[str]``. The policies that make no backups until they are resumed: those that were paused
             on the old primary, and those whose repository cannot be written. A staging standby resumes none.
         resumed_policies: ``list[str]``. The policies that this call has resumed.
+        policies: ``timedelta``. The time of the old primary's snapshot from which this call has loaded the policies, or
+            0.
     """
 
     replication: Replication | None
     warnings: list[str]
     paused_policies: list[str]
     resumed_policies: list[str]
+    policies: timedelta
 
 
 class ReadableSnapshot(Model[snapshot_records_pb2.ReadableSnapshot], message=snapshot_records_pb2.ReadableSnapshot):
@@ -1403,6 +1406,7 @@ class RecoverRequest(Model[recovery_job_pb2.RecoverRequest], message=recovery_jo
             changes, duplicate keys and constraint violations. By default, it fails.
         allow_steps: ``bool``. Allow a partial recovery to write in several steps if concurrent changes keep its atomic
             write from succeeding.
+        force: ``bool``. Proceed despite STATEMENT_UNFINISHED or REPEATED_RECOVERY_UNSAFE.
         dry_run: ``bool``. Check everything and report each change, but change nothing.
         max_response_bytes: ``int``. The maximum message size in bytes. Defaults to 4 MiB.
         source_cluster: ``str``. The name or id of the cluster that `latest` refers to. Defaults to this cluster, if the
@@ -1427,6 +1431,7 @@ class RecoverRequest(Model[recovery_job_pb2.RecoverRequest], message=recovery_jo
     undo: UndoSelection | None
     on_conflict: Literal['unspecified', 'fail', 'skip', 'overwrite']
     allow_steps: bool
+    force: bool
     dry_run: bool
     max_response_bytes: int
     source_cluster: str

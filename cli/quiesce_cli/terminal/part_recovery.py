@@ -89,6 +89,11 @@ def add_part_options[Decorated: Callable[..., Any]](command: Decorated) -> Decor
             help="How to handle records that conflict with the live data.  [default: fail]",
         ),
         add_steps_option,
+        click.option(
+            "--force",
+            is_flag=True,
+            help="Finish an interrupted recovery even if that could revert what clients have changed since it began.",
+        ),
     )
     for option in reversed(options):
         command = option(command)

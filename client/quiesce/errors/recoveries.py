@@ -136,6 +136,24 @@ class StatementRunning(NotApplied, status=Status.FAILED_PRECONDITION):
     )
 
 
+class StatementUnfinished(StatementRunning):
+    """The statement's latest write announced another one, so the statement has either failed or stalled."""
+
+    template = (
+        "Statement {statement} has not finished. If it is only stalled, it would keep writing after the undo. Nothing "
+        "was changed. If it has failed, or you have stopped its client, retry the undo with `force=True`."
+    )
+
+
+class RepeatedRecoveryUnsafe(NotApplied, status=Status.FAILED_PRECONDITION):
+    """Finishing an interrupted recovery could revert what clients have changed since it began."""
+
+    template = (
+        "Finishing the interrupted recovery could revert what clients have changed since it began, because {detail}. "
+        "Nothing was changed. Use `force=True` to finish it anyway, together with `dry_run=True` to list its changes."
+    )
+
+
 class DatabaseReplacedSince(NotApplied, status=Status.FAILED_PRECONDITION):
     template = (
         "Cannot undo statement {statement}, because database `{database}` was dropped or replaced afterwards. Nothing "

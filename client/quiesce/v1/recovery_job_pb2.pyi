@@ -120,6 +120,7 @@ class RecoverRequest(_message.Message):
     UNDO_FIELD_NUMBER: _builtins.int
     ON_CONFLICT_FIELD_NUMBER: _builtins.int
     ALLOW_STEPS_FIELD_NUMBER: _builtins.int
+    FORCE_FIELD_NUMBER: _builtins.int
     DRY_RUN_FIELD_NUMBER: _builtins.int
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
     SOURCE_CLUSTER_FIELD_NUMBER: _builtins.int
@@ -145,6 +146,8 @@ class RecoverRequest(_message.Message):
     """How a partial recovery handles later changes, duplicate keys and constraint violations. By default, it fails."""
     allow_steps: _builtins.bool
     """Allow a partial recovery to write in several steps if concurrent changes keep its atomic write from succeeding."""
+    force: _builtins.bool
+    """Proceed despite STATEMENT_UNFINISHED or REPEATED_RECOVERY_UNSAFE."""
     dry_run: _builtins.bool
     """Check everything and report each change, but change nothing."""
     max_response_bytes: _builtins.int
@@ -191,6 +194,7 @@ class RecoverRequest(_message.Message):
         undo: Global___UndoSelection | None = ...,
         on_conflict: Global___OnConflict.ValueType = ...,
         allow_steps: _builtins.bool = ...,
+        force: _builtins.bool = ...,
         dry_run: _builtins.bool = ...,
         max_response_bytes: _builtins.int = ...,
         source_cluster: _builtins.str = ...,
@@ -203,7 +207,7 @@ class RecoverRequest(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "point", b"point", "selection", b"selection", "undo", b"undo"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_steps", b"allow_steps", "at", b"at", "change_limit", b"change_limit", "database", b"database", "dry_run", b"dry_run", "expected_cluster_id", b"expected_cluster_id", "max_response_bytes", b"max_response_bytes", "on_conflict", b"on_conflict", "point", b"point", "replace", b"replace", "repository", b"repository", "request_id", b"request_id", "selection", b"selection", "snapshot_id", b"snapshot_id", "source_cluster", b"source_cluster", "target_database", b"target_database", "undo", b"undo", "upload_id", b"upload_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_steps", b"allow_steps", "at", b"at", "change_limit", b"change_limit", "database", b"database", "dry_run", b"dry_run", "expected_cluster_id", b"expected_cluster_id", "force", b"force", "max_response_bytes", b"max_response_bytes", "on_conflict", b"on_conflict", "point", b"point", "replace", b"replace", "repository", b"repository", "request_id", b"request_id", "selection", b"selection", "snapshot_id", b"snapshot_id", "source_cluster", b"source_cluster", "target_database", b"target_database", "undo", b"undo", "upload_id", b"upload_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

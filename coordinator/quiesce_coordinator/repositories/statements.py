@@ -22,13 +22,14 @@ from quiesce.errors import (
     QuiesceError,
     RecoveryTooLarge,
     StatementRunning,
+    StatementUnfinished,
 )
 from quiesce.limits import ARCHIVE_WAIT_S, RECOVERY_S
 from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.text import clock_ms, format_duration, format_time
 from quiesce.v1.access_pb2 import RIGHT_SECURITY
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_STANDBY, Change, ChangeLogStatus
-from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse, StatementSummary
+from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse
 from quiesce.v1.recovery_job_pb2 import ArchiveRange, RecoverRequest
 from quiesce.v1.recovery_target_pb2 import ResolvedTarget
 from quiesce.v1.snapshot_records_pb2 import OpenSnapshotDatabaseRequest
@@ -45,6 +46,7 @@ from quiesce_core.recovery.undo_selection import ClusterState, build_coverage_er
 from quiesce_core.repository import Repository
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.history import ClusterHistory, open_history
+from quiesce_core.repository.archive.search import MAX_STATEMENT_PAUSE_MS
 from quiesce_core.repository.archive.window import compute_window
 from quiesce_core.repository.snapshots.names import SnapshotFilter, accept_any_snapshot, resolve_name
 from quiesce_core.repository.snapshots.targets import find_point, resolve_position
@@ -56,7 +58,7 @@ from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import LATEST, Manifest
 
 _ARCHIVER_START_S = 105
-# The last write of a statement is not marked, so a statement is considered finished after this long without a write.
+# A program may write one statement in several calls without `statement_continues`, so an undo also awaits this pause.
 _QUIET_S = 2.0
 # The share of the caller's timeout that a dry run may spend on finding out whether an undo would do.
 _HINT_SHARE = 0.25
@@ -213,6 +215,7 @@ class StatementSearch:
             ArchiveBehind: part of a statement, or later writes, may not be archived yet.
             PromotionNotArchived: the cluster was modified after its promotion, and its policy is still paused.
             StatementRunning: a statement is still writing.
+            StatementUnfinished: a statement may write again, and the request does not have `force`.
             ChangesSinceNotArchived: the request has a name, but there is no archive.
             QuiesceError: see `undo_selection.resolve_undo`. Statements in databases that the caller cannot access
                 are reported as unknown.
@@ -240,18 +243,20 @@ class StatementSearch:
             return
 
         now_ms = (await self._wait_for_archive(repository, timeline_id)).time_ms
-        statements_summary = await self._find_statements(repository, timeline_id, request)
-        if now_ms - statements_summary.last_ms < _QUIET_S * 1000:
+        unfinished = await self._find_statements(repository, timeline_id, request)
+        if now_ms - request.undo.resolved.total.last_ms < _QUIET_S * 1000:
             # The last write is very recent. Search again after a pause to see whether the statement is still running.
-            last_write = ChangePosition.from_message(statements_summary.last)
+            last_write = ChangePosition.from_message(request.undo.resolved.total.last)
             await asyncio.sleep(_QUIET_S)
             await self._wait_for_archive(repository, timeline_id)
-            statements_summary = await self._find_statements(repository, timeline_id, request)
-            if ChangePosition.from_message(statements_summary.last) != last_write:
-                resolved = request.undo.resolved
+            unfinished = await self._find_statements(repository, timeline_id, request)
+            resolved = request.undo.resolved
+            if ChangePosition.from_message(resolved.total.last) != last_write:
                 # The ids of a very large selection are not listed.
                 statement = format_statement_id(resolved.ids[-1]) if resolved.ids else "at the end of the selection"
                 raise StatementRunning(statement=statement)
+        if unfinished is not None and not request.force and now_ms - unfinished.time_ms <= MAX_STATEMENT_PAUSE_MS:
+            raise StatementUnfinished(statement=format_statement_id(unfinished.statement_id))
 
     async def can_undo_since(self, repository: RepositoryHandle, snapshot_id: str) -> bool:
         """Return whether an undo could revert records and schema changes since a snapshot. No changes are read.
@@ -295,8 +300,8 @@ class StatementSearch:
         timeline_id: str,
         request: RecoverRequest,
         unarchived: ArchiveRange | None = None,
-    ) -> StatementSummary:
-        """Search the archive for the statements to undo, store them in `request`, and return their combined summary.
+    ) -> Change | None:
+        """Find the statements to undo, store them in `request`, and return the last write of an unfinished one.
 
         Only databases that the caller may use are considered. `unarchived` is set on a promoted standby whose own
         timeline has no archive yet.
@@ -308,8 +313,9 @@ class StatementSearch:
 
         members = (await self._client.admin.members()).proto
         cluster = ClusterState(members.level.level, unarchived)
-        await self._search(repository, timeline_id, lambda history: resolve_undo(history, request, is_allowed, cluster))
-        return request.undo.resolved.total
+        return await self._search(
+            repository, timeline_id, lambda history: resolve_undo(history, request, is_allowed, cluster)
+        )
 
     async def _wait_for_archive(
         self, repository: RepositoryHandle, timeline_id: str, until_ms: int = 0, *, extra_s: float = 0

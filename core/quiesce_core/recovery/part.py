@@ -20,11 +20,14 @@ from itertools import chain, islice
 
 from quiesce.errors import (
     AtomicWriteContended,
+    ChangeLogOff,
+    ChangesTrimmed,
     NotApplied,
     PartOfOtherDatabase,
     QuiesceError,
     RecordsConflict,
     RecoveryContended,
+    RepeatedRecoveryUnsafe,
     UndoConflict,
     UndoWriteRejected,
     UnknownDatabase,
@@ -60,7 +63,7 @@ from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.checks import DraftChecker
 from quiesce_core.recovery.fields import FieldDifference, add_field_changes, compare_fields
 from quiesce_core.recovery.hidden import get_target_database
-from quiesce_core.recovery.planning import PlannedChange, PlanRules, RecordTask
+from quiesce_core.recovery.planning import LinkTask, PlannedChange, PlanRules, RecordTask
 from quiesce_core.recovery.schema.comparison import (
     find_identity_problem,
     find_lineage_problem,
@@ -71,7 +74,7 @@ from quiesce_core.recovery.schema.comparison import (
 from quiesce_core.recovery.schema.tracing import SchemaTrace
 from quiesce_core.recovery.schema.undo import SchemaUndo
 from quiesce_core.recovery.selection import GuardedDatabase, PartSelector, check_selection
-from quiesce_core.recovery.undo_ids import derive_recovery_id, is_undo
+from quiesce_core.recovery.undo_ids import derive_recovery_id, is_recovery, is_undo
 from quiesce_core.recovery.vertices import GraphSchema, list_link_targets
 from quiesce_core.recovery.worksheet import Worksheet, batch_items, open_worksheet
 from quiesce_core.recovery.writer import DraftOutdatedError, LiveDatabase, PartWriter
@@ -108,7 +111,7 @@ async def recover_part(
     Raises:
         PartOfOtherDatabase: the old record ids could refer to unrelated records in the live database.
         NotInSnapshot: a selected class or record is not in the snapshot.
-        RecordsConflict, InvalidSchemaChange, SecurityClassClosed: a check failed before anything was changed.
+        RecordsConflict, InvalidSchemaChange, SecurityClassClosed, RepeatedRecoveryUnsafe: nothing was changed.
         RecoveryContended: other clients keep changing the records.
         FailedAfterChange: only some changes were written. The graph is consistent, and another run does the rest.
     """
@@ -184,17 +187,15 @@ class PartRecovery:
         # A write of that size would delay all clients, and would rarely succeed on busy records.
         self._is_atomic = not request.undo.resolved.had_steps
         self._dangling_links = 0
+        self._lacks_later_writes = False
 
     async def select_records(self, source: PointDatabase) -> None:
         """Fill the worksheet with tasks for the requested records, and for the records related to them."""
         if self._attempt.start_index:
-            # This run continues an unfinished run, so find out what has been written since that run started.
-            async with contextlib.aclosing(self._live.read_events(self._attempt.start_index)) as events:
-                async for event in events:
-                    self._attempt.report_progress("select")
-                    # Ignore undos: a user who undoes the unfinished run and then repeats it wants its records back.
-                    if not is_undo(event.change.statement_id):
-                        self._sheet.add_later_writes(event.records)
+            try:
+                await self._read_later_writes()
+            except ChangeLogOff, ChangesTrimmed:
+                self._lacks_later_writes = True
 
         if self._attempt.closes_security:
             source = GuardedDatabase(source, find_security_classes(self._old))
@@ -203,6 +204,33 @@ class PartRecovery:
         await selector.add_related_records(self._request.selection.with_links)
         problem = find_owner_problem(self._old, self._live.schema, self._sheet.list_task_clusters())
         _raise_if_other_database(self._request, problem)
+
+    async def _read_later_writes(self) -> None:
+        """Find out what has been written since the start of the unfinished run that this run continues."""
+        async with contextlib.aclosing(self._live.read_events(self._attempt.start_index)) as events:
+            async for event in events:
+                self._attempt.report_progress("select")
+                statement_id = event.change.statement_id
+                # Ignore undos: a user who undoes the unfinished run and then repeats it wants its records back.
+                if not is_undo(statement_id):
+                    self._sheet.add_later_writes(event.records, by_client=not is_recovery(statement_id))
+
+    def _check_keeps_later_work(self) -> None:
+        """Raise RepeatedRecoveryUnsafe if the draft may bring back what a client removed after an unfinished run."""
+        if self._schema_changes:
+            # The unfinished run had recreated all classes before it saved its start.
+            raise RepeatedRecoveryUnsafe(detail="it would recreate a class that has been dropped since")
+        if self._lacks_later_writes and self._sheet.count_needed():
+            detail = "their writes are unknown. The cluster keeps them for an hour, and only with continuous backup"
+            raise RepeatedRecoveryUnsafe(detail=detail)
+        for task in chain.from_iterable(chain.from_iterable(self._sheet.read_needed_tasks())):
+            self._attempt.report_progress("check")
+            if not isinstance(task, LinkTask) or self.rules.graph.is_edge(task.target):
+                continue
+            # A lightweight edge has no record, so its deletion shows only as a write to both ends.
+            if all(self._sheet.find_later_writes(rid).by_client for rid in (task.vertex, task.target)):
+                detail = f"a client may have deleted the lightweight edge between {task.vertex} and {task.target}"
+                raise RepeatedRecoveryUnsafe(detail=detail)
 
     async def plan_schema_undo(self, trace: SchemaTrace) -> None:
         """Make the undo revert the schema changes in a trace, before and after it writes the records."""
@@ -222,6 +250,9 @@ class PartRecovery:
     async def apply_tasks(self) -> RecoveryReport:
         """Draft and check the changes for the worksheet's tasks. Then write them or, in a dry run, report them."""
         await self._plan_changes()
+        # A job that is taken over has no user to ask, and must not stop half done.
+        if self._attempt.start_index and self._attempt.number == 1 and not self._request.force:
+            self._check_keeps_later_work()
         for changes in self._sheet.read_changes(only_linking=True):
             self._attempt.report_progress("check")
             self._dangling_links += await self._count_dangling_links(changes)
@@ -233,6 +264,7 @@ class PartRecovery:
                 await self._create_missing_schema()
                 if self._schema_undo is not None and self._sheet.count_needed():
                     await self._schema_undo.relax_schema()
+                    self._writer.precedes_schema_step = not self._schema_undo.is_final()
                 await self._write_changes()
                 if self._schema_undo is not None:
                     await self._schema_undo.restore_schema()

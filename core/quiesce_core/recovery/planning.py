@@ -160,6 +160,8 @@ class LaterWrites(NamedTuple):
     # An upper bound for the record's version at that start, or None if unknown.
     start_version: int | None = None
     is_deleted: bool = False
+    # Whether a statement other than a recovery has written it.
+    by_client: bool = False
 
 
 class Obstacle(NamedTuple):

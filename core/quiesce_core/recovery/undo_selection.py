@@ -34,7 +34,7 @@ from quiesce.v1.recovery_job_pb2 import (
 from quiesce.v1.recovery_target_pb2 import ResolvedTarget
 from quiesce_core.recovery.history import describe_gaps, summarize_statement
 from quiesce_core.recovery.periods import NamedState, locate_name, resolve_period
-from quiesce_core.recovery.undo_ids import UNDO_LEVEL
+from quiesce_core.recovery.undo_ids import UNDO_LEVEL, is_job_statement
 from quiesce_core.repository.archive.history import ChangeRange, ClusterHistory, HistoryPeriod, HistoryPosition
 from quiesce_core.repository.archive.search import (
     MAX_STATEMENT_PAUSE_MS,
@@ -71,7 +71,7 @@ class _Selection(NamedTuple):
 
 def resolve_undo(
     history: ClusterHistory, request: RecoverRequest, is_allowed: ChangeFilter, cluster: ClusterState
-) -> None:
+) -> Change | None:
     """Find the statements to undo, and store them in `request`, with their database and the preceding recovery point.
 
     This turns the user's selection (ids or a period) into the archive ranges that `undo_statement` will read:
@@ -80,6 +80,8 @@ def resolve_undo(
 
     Resolving a request a second time looks up the statements that the first call found. `is_allowed` returns whether
     the caller may access the database of a change.
+
+    Return the newest write after which one of the statements may still continue, or None.
 
     Raises:
         UnknownStatement, AmbiguousStatement: a statement was not found, or several statements share an id.
@@ -103,10 +105,13 @@ def resolve_undo(
     else:
         selection = _select_period(history, request, matches)
     summary = _Summary()
+    live_index = None if history.ends_at_promotion else len(history.timelines) - 1
     with closing(scan_history_backwards(history, selection.after)) as changes:
         for position, change in changes:
             if (change.statement_id, change.user) in selection.keys and matches(change):
-                summary.add_earlier_change(position, change)
+                # The clients of a former primary cannot continue here, and a database has only one job at a time.
+                can_continue = position.timeline_index == live_index and not is_job_statement(change.statement_id)
+                summary.add_earlier_change(position, change, can_continue=can_continue)
     total = _check_summary(history, summary)
     # Refuse before the first write, because the nodes would only refuse the step that needs the level.
     if cluster.level < UNDO_LEVEL and (summary.changes_schema or len(summary.ids) > UNDO_STATEMENTS):
@@ -133,6 +138,7 @@ def resolve_undo(
     request.point.CopyFrom(point)
     request.database = total.database
     request.snapshot_id = point.snapshot_id
+    return summary.unfinished
 
 
 def _identify_statements(
@@ -364,8 +370,12 @@ class _Summary:
     changes_schema: bool = False
     # The oldest change that no undo can revert.
     irreversible: _PlacedChange | None = None
+    # The newest change that is the last of its statement, although it announces another one.
+    unfinished: Change | None = None
 
-    def add_earlier_change(self, position: HistoryPosition, change: Change) -> None:
+    def add_earlier_change(self, position: HistoryPosition, change: Change, *, can_continue: bool) -> None:
+        if can_continue and change.statement_continues and change.statement_id not in self.ids:
+            self.unfinished = self.unfinished or change
         self.names_by_database_id.setdefault(change.database_id, change.database)
         if change.HasField("schema"):
             if describe_irreversible(change):

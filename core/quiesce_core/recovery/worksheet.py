@@ -62,7 +62,7 @@ CREATE TABLE links (vertex, bag, target, times, at_most, needed, PRIMARY KEY (ve
 -- For an undo: the history of each record that the statements wrote.
 CREATE TABLE traces (id BLOB PRIMARY KEY, trace);
 -- For a recovery that continues an unfinished one: see `LaterWrites`.
-CREATE TABLE later_writes (id BLOB PRIMARY KEY, start_version, is_deleted) WITHOUT ROWID;
+CREATE TABLE later_writes (id BLOB PRIMARY KEY, start_version, is_deleted, by_client) WITHOUT ROWID;
 -- The record tasks that still need a write. Tasks with the same non-zero `turn` must be written together.
 CREATE TABLE needed (id BLOB PRIMARY KEY, stage, turn) WITHOUT ROWID;
 CREATE INDEX needed_in_order ON needed (stage, turn, id);
@@ -159,19 +159,20 @@ class Worksheet:
 
     # --- the writes since an unfinished recovery began
 
-    def add_later_writes(self, writes: Iterable[RawWatchedRecord]) -> None:
+    def add_later_writes(self, writes: Iterable[RawWatchedRecord], *, by_client: bool) -> None:
         """Add writes from the change log. They must be in log order."""
         for write in writes:
             old_version = write.version - 1 if write.action in ("update", "link") else None
             self._execute(
-                "INSERT INTO later_writes VALUES (?1, ?2, ?3) ON CONFLICT (id) DO UPDATE SET is_deleted = ?3",
-                (_pack_id(write.rid), old_version, write.action == "delete"),
+                "INSERT INTO later_writes VALUES (?1, ?2, ?3, ?4)"
+                " ON CONFLICT (id) DO UPDATE SET is_deleted = ?3, by_client = by_client OR ?4",
+                (_pack_id(write.rid), old_version, write.action == "delete", by_client),
             )
 
     def find_later_writes(self, rid: RID) -> LaterWrites:
         """Return what happened to a record since the unfinished recovery began."""
         row = self._execute("SELECT * FROM later_writes WHERE id = ?", (_pack_id(rid),)).fetchone()
-        return LaterWrites() if row is None else LaterWrites(row[1], bool(row[2]))
+        return LaterWrites() if row is None else LaterWrites(row[1], bool(row[2]), bool(row[3]))
 
     # --- tasks
 

@@ -27,8 +27,6 @@ from quiesce.durations import POLL_S, choose_pause_s
 from quiesce.errors import (
     AtomicWriteContended,
     BatchTooLarge,
-    ChangeLogOff,
-    ChangesTrimmed,
     ConstraintViolated,
     DatabaseReplaced,
     DuplicateKey,
@@ -100,18 +98,19 @@ class LiveDatabase:
         if undoes is not None:
             self._undo_fields = {"undoes": undoes.ids} if undoes.ids else {"undoes_period": undoes.period}
 
-    async def write(self, operations: Sequence[records_pb2.Operation]) -> None:
-        """Apply one write of the statement. Raises the errors of `AsyncDatabase.write`."""
+    async def write(self, operations: Sequence[records_pb2.Operation], *, continues: bool) -> None:
+        """Apply one write of the statement, which `continues` after it. Raises the errors of `AsyncDatabase.write`."""
         await self.client.raw.write(
             self.schema.name,
             operations,
             database_id=self.schema.id,
             statement_id=self.statement_id,
+            statement_continues=continues,
             **self._undo_fields,
         )
         self._undo_fields = {}
 
-    async def replace_definition(self, definition: Database) -> None:
+    async def replace_definition(self, definition: Database, *, continues: bool) -> None:
         """Apply one schema step of the statement, unless the definition has changed since `schema` was read.
 
         Raises the errors of `DaemonAdmin.replace_definition`.
@@ -121,6 +120,7 @@ class LiveDatabase:
             expected_definition=_remove_counters(self.schema.definition),
             definition=definition,
             statement_id=self.statement_id,
+            statement_continues=continues,
             **self._undo_fields,
         )
         await self.client.admin.replace_definition(request)
@@ -156,16 +156,15 @@ class LiveDatabase:
         return missing
 
     async def read_events(self, after_index: int) -> AsyncGenerator[RawWatchEvent]:
-        """Yield the transactions after a log index up to now, as far as the change log still contains them."""
-        with contextlib.suppress(ChangeLogOff, ChangesTrimmed):
-            async with contextlib.aclosing(self.client.raw.watch(self.schema.name)) as events:
-                end = (await anext(events)).token
-            after = WatchToken(end.cluster_id, ChangePosition(after_index))
-            async with contextlib.aclosing(self.client.raw.watch(self.schema.name, after=after)) as events:
-                async for event in events:
-                    yield event
-                    if event.token.position >= end.position:
-                        return
+        """Yield the transactions after a log index up to now. Raises ChangeLogOff or ChangesTrimmed."""
+        async with contextlib.aclosing(self.client.raw.watch(self.schema.name)) as events:
+            end = (await anext(events)).token
+        after = WatchToken(end.cluster_id, ChangePosition(after_index))
+        async with contextlib.aclosing(self.client.raw.watch(self.schema.name, after=after)) as events:
+            async for event in events:
+                yield event
+                if event.token.position >= end.position:
+                    return
 
 
 class PartWriter:
@@ -183,6 +182,8 @@ class PartWriter:
         self._attempt = attempt
         self._version_jump = version_jump
         self.has_begun = False
+        # Whether the statement goes on after the last write of records.
+        self.precedes_schema_step = False
         # See `WritePlan.is_separable`.
         self._is_draft_separable = True
         # The versions of the vertices in the last write, if that write failed.
@@ -272,7 +273,8 @@ class PartWriter:
             while step := groups[:max_groups]:
                 self._attempt.report_progress("write" if atomic else _WRITE_IN_STEPS, done, total)
                 try:
-                    await self._write_tasks(list(chain.from_iterable(step)), atomic=atomic)
+                    tasks = list(chain.from_iterable(step))
+                    await self._write_tasks(tasks, atomic=atomic, is_last=done + len(tasks) == total)
                 except BatchTooLarge:
                     # Changes to a vertex that other clients keep modifying are sent as merges. These made the write
                     # too large, so report contention, which lets the caller fall back to several steps.
@@ -292,7 +294,7 @@ class PartWriter:
                     await asyncio.sleep(choose_pause_s(failures, POLL_S))
                 else:
                     del groups[: len(step)]
-                    done += sum(map(len, step))
+                    done += len(tasks)
                     max_groups = min(max_groups + max_groups // 4 + 1, RECOVERY_STEP_RECORDS)
                     failures = 0
 
@@ -303,19 +305,20 @@ class PartWriter:
         other steps would fail too, and a failed write costs more than reading and planning again.
         """
         done = 0
+        change_count = self._sheet.count_changes(written=False).total()
         for changes in self._sheet.read_changes():
             self._attempt.report_progress(_WRITE_IN_STEPS, done, total)
             await self._attempt.check_ownership()
             plan = WritePlan(changes)
             try:
-                await self._apply_plan(plan, self._attempt.version_floor)
+                await self._apply_plan(plan, self._attempt.version_floor, is_last=done + len(changes) == change_count)
             except BatchTooLarge, StaleVersion, UnknownRecord:
                 return
             self._sheet.add_written(plan)
             self._sheet.mark_records_needed((change.rid for change in changes), needed=False)
             done += len(changes)
 
-    async def _write_tasks(self, tasks: list[PartTask], *, atomic: bool) -> None:
+    async def _write_tasks(self, tasks: list[PartTask], *, atomic: bool, is_last: bool) -> None:
         """Plan one write from the live records, apply it, and mark its tasks as done."""
         await self._attempt.check_ownership()
         plan = await self._plan_write(tasks, on_draft=False)
@@ -324,7 +327,7 @@ class PartWriter:
         # An atomic write normally needs no version floor. Only with `overwrite` would an attempt that takes the job
         # over write the same records again.
         needs_floor = not atomic or self._rules.on_conflict == ON_CONFLICT_OVERWRITE
-        await self._apply_plan(plan, self._attempt.version_floor if needs_floor else 0)
+        await self._apply_plan(plan, self._attempt.version_floor if needs_floor else 0, is_last=is_last)
         self._sheet.add_written(plan)
         self._sheet.mark_needed(tasks, needed=False)
 
@@ -365,7 +368,7 @@ class PartWriter:
             operations.append(records_pb2.Operation(put=put))
         return operations
 
-    async def _apply_plan(self, plan: WritePlan, version_floor: int) -> None:
+    async def _apply_plan(self, plan: WritePlan, version_floor: int, *, is_last: bool) -> None:
         """Send a plan to the cluster as one write.
 
         Raises:
@@ -380,7 +383,7 @@ class PartWriter:
         operations = self._build_operations(plan, version_floor)
         hit_failpoint("recovery.part.write.before")
         try:
-            await self._live.write(operations)
+            await self._live.write(operations, continues=not is_last or self.precedes_schema_step)
         except QuiesceError as error:
             if not isinstance(
                 error,

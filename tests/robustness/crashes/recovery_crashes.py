@@ -128,7 +128,7 @@ class RecoveryCrashes:
         else:
             self._field.restart(self._field.cluster.coordinator)
             self._field.expect(self._field.answers, 60, "the coordinator leads")
-            if isinstance(error := self._recover(options), QuiesceError):
+            if isinstance(error := self._recover({**options, "force": True}), QuiesceError):
                 raise InvariantViolated(f"the same request does not finish the part: {error}")
         return job
 

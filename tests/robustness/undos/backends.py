@@ -222,7 +222,7 @@ class InProcess:
         target = resolve_target(site.repository, RecoveryTarget(before_statement=command.before.id))
         manifest = find_snapshot(site.repository, target.snapshot_id)
         point = RecoveryPoint(site.repository, manifest, until=ChangePosition.from_message(target.position))
-        part = site.recover(point, *command.parts, continues=command.continues, **options)
+        part = site.recover(point, *command.parts, continues=command.continues, force=command.continues, **options)
         changes = read_changes(site.replica.state.store, start)
         ids = {change.statement_id for change in changes if change.user == OPERATOR and change.clusters}
         assert len(ids) <= 1, "the writes of a job are several statements"
@@ -350,6 +350,7 @@ class RealProcesses:
         if isinstance(command, Recover):
             arguments = ["recover", "--before", format_statement_id(command.before.id)]
             arguments += [f"--record={part}" if isinstance(part, RID) else f"--class={part}" for part in command.parts]
+            arguments += ["--force"] * command.continues
         elif isinstance(command, UndoMigration):
             arguments = ["undo", *map(format_statement_id, command.ids)]
             arguments += ["--since", command.mark] if command.mark else []

@@ -114,10 +114,11 @@ class BackedUpDatabase(SqlDatabase):
         dry_run: bool = False,
         allow_steps: bool = False,
         continues: bool = False,
+        force: bool = False,
         **selection: Any,
     ) -> PartReport:
         """Recover classes and records. `continues`: the last run was the same, and has not finished."""
-        request = RecoverRequest(database=NAME, dry_run=dry_run, selection=selection)
+        request = RecoverRequest(database=NAME, dry_run=dry_run, force=force, selection=selection)
         request.allow_steps = allow_steps
         request.on_conflict = OnConflict.Value(f"ON_CONFLICT_{on_conflict.upper()}")
         request.selection.classes.extend(part for part in parts if not isinstance(part, RID))

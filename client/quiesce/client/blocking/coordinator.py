@@ -1417,6 +1417,7 @@ class Recoveries(base.Blocking[AsyncRecoveries]):
         with_links: int = 0,
         on_conflict: ConflictRule | None = None,
         allow_steps: bool = False,
+        force: bool = False,
         dry_run: bool = False,
         change_limit: int = 0,
     ) -> JobHandle:
@@ -1448,6 +1449,7 @@ class Recoveries(base.Blocking[AsyncRecoveries]):
                 schema: `"fail"` (default), `"skip"` or `"overwrite"`.
             allow_steps: let a partial recovery write in several steps instead of atomically, if other clients keep
                 changing the affected records.
+            force: finish an interrupted partial recovery even if that could revert clients' changes since it began.
             dry_run: do not change anything. For a partial recovery, `watch` reports each planned change to callers
                 with the `read` right.
             change_limit: the approximate maximum number of changes that a dry run reports (default: no limit).
@@ -1458,6 +1460,7 @@ class Recoveries(base.Blocking[AsyncRecoveries]):
         Raises:
             UnknownSnapshot, DatabaseNotInSnapshot, RecoveryTargetExists, RecoveryRefused, ...: the job was rejected.
             PartOfOtherDatabase, NotInSnapshot, RecordsConflict, AtomicWriteContended: a partial recovery was rejected.
+            RepeatedRecoveryUnsafe: see `force`.
             DamagedObject, RecoveryCancelled, RecoveryInterrupted, ...: the job stopped without changing anything.
             RecoveryUnfinished, FailedAfterChange: a partial recovery stopped early, and may have written some records.
 
@@ -1487,6 +1490,7 @@ class Recoveries(base.Blocking[AsyncRecoveries]):
                     with_links=with_links,
                     on_conflict=on_conflict,
                     allow_steps=allow_steps,
+                    force=force,
                     dry_run=dry_run,
                     change_limit=change_limit,
                 )
@@ -1504,6 +1508,7 @@ class Recoveries(base.Blocking[AsyncRecoveries]):
         repository: str = "",
         on_conflict: ConflictRule | None = None,
         allow_steps: bool = False,
+        force: bool = False,
         dry_run: bool = False,
         change_limit: int = 0,
     ) -> JobHandle:
@@ -1525,6 +1530,7 @@ class Recoveries(base.Blocking[AsyncRecoveries]):
             on_conflict: what to do if a record was later changed or deleted, or if the undo would violate a unique key
                 or a constraint: `"fail"` (default), `"skip"` or `"overwrite"`.
             allow_steps: see `run`.
+            force: also undo a statement that has not finished. Make sure first that it has failed or was stopped.
             dry_run: see `run`.
             change_limit: see `run`.
 
@@ -1535,7 +1541,7 @@ class Recoveries(base.Blocking[AsyncRecoveries]):
             ChangeLogOff, NoArchive, ArchiveBehind, ArchiveGap: the statement or the later changes are not archived.
             ChangesSinceNotArchived: no unbroken archive follows the restore point or the snapshot.
             UnknownStatement, AmbiguousStatement: an id matches no statement, or more than one.
-            UndoConflict, SchemaChangeNotUndone, AtomicWriteContended: the undo was rejected.
+            UndoConflict, SchemaChangeNotUndone, StatementUnfinished, AtomicWriteContended: the undo was rejected.
             RecoveryUnfinished, FailedAfterChange: the undo stopped early. Run it again to complete it.
 
         Example:
@@ -1557,6 +1563,7 @@ class Recoveries(base.Blocking[AsyncRecoveries]):
                     repository=repository,
                     on_conflict=on_conflict,
                     allow_steps=allow_steps,
+                    force=force,
                     dry_run=dry_run,
                     change_limit=change_limit,
                 )

@@ -49,6 +49,7 @@ class AsyncRecoveries(AsyncJobClient):
         with_links: int = 0,
         on_conflict: ConflictRule | None = None,
         allow_steps: bool = False,
+        force: bool = False,
         dry_run: bool = False,
         change_limit: int = 0,
     ) -> AsyncJobHandle:
@@ -80,6 +81,7 @@ class AsyncRecoveries(AsyncJobClient):
                 schema: `"fail"` (default), `"skip"` or `"overwrite"`.
             allow_steps: let a partial recovery write in several steps instead of atomically, if other clients keep
                 changing the affected records.
+            force: finish an interrupted partial recovery even if that could revert clients' changes since it began.
             dry_run: do not change anything. For a partial recovery, `watch` reports each planned change to callers
                 with the `read` right.
             change_limit: the approximate maximum number of changes that a dry run reports (default: no limit).
@@ -90,6 +92,7 @@ class AsyncRecoveries(AsyncJobClient):
         Raises:
             UnknownSnapshot, DatabaseNotInSnapshot, RecoveryTargetExists, RecoveryRefused, ...: the job was rejected.
             PartOfOtherDatabase, NotInSnapshot, RecordsConflict, AtomicWriteContended: a partial recovery was rejected.
+            RepeatedRecoveryUnsafe: see `force`.
             DamagedObject, RecoveryCancelled, RecoveryInterrupted, ...: the job stopped without changing anything.
             RecoveryUnfinished, FailedAfterChange: a partial recovery stopped early, and may have written some records.
 
@@ -112,6 +115,7 @@ class AsyncRecoveries(AsyncJobClient):
             replace=replace,
             on_conflict=_to_conflict_rule(on_conflict),
             allow_steps=allow_steps,
+            force=force,
             dry_run=dry_run,
             change_limit=change_limit,
         )
@@ -147,6 +151,7 @@ class AsyncRecoveries(AsyncJobClient):
         repository: str = "",
         on_conflict: ConflictRule | None = None,
         allow_steps: bool = False,
+        force: bool = False,
         dry_run: bool = False,
         change_limit: int = 0,
     ) -> AsyncJobHandle:
@@ -168,6 +173,7 @@ class AsyncRecoveries(AsyncJobClient):
             on_conflict: what to do if a record was later changed or deleted, or if the undo would violate a unique key
                 or a constraint: `"fail"` (default), `"skip"` or `"overwrite"`.
             allow_steps: see `run`.
+            force: also undo a statement that has not finished. Make sure first that it has failed or was stopped.
             dry_run: see `run`.
             change_limit: see `run`.
 
@@ -178,7 +184,7 @@ class AsyncRecoveries(AsyncJobClient):
             ChangeLogOff, NoArchive, ArchiveBehind, ArchiveGap: the statement or the later changes are not archived.
             ChangesSinceNotArchived: no unbroken archive follows the restore point or the snapshot.
             UnknownStatement, AmbiguousStatement: an id matches no statement, or more than one.
-            UndoConflict, SchemaChangeNotUndone, AtomicWriteContended: the undo was rejected.
+            UndoConflict, SchemaChangeNotUndone, StatementUnfinished, AtomicWriteContended: the undo was rejected.
             RecoveryUnfinished, FailedAfterChange: the undo stopped early. Run it again to complete it.
 
         Example:
@@ -199,6 +205,7 @@ class AsyncRecoveries(AsyncJobClient):
             repository=repository,
             on_conflict=_to_conflict_rule(on_conflict),
             allow_steps=allow_steps,
+            force=force,
             dry_run=dry_run,
             change_limit=change_limit,
         )

@@ -186,9 +186,12 @@ class ReplaceDefinitionRequest(_message.Message):
     STATEMENT_ID_FIELD_NUMBER: _builtins.int
     UNDOES_FIELD_NUMBER: _builtins.int
     UNDOES_PERIOD_FIELD_NUMBER: _builtins.int
+    STATEMENT_CONTINUES_FIELD_NUMBER: _builtins.int
     database: _builtins.str
     statement_id: _builtins.int
     """As in WriteRequest."""
+    statement_continues: _builtins.bool
+    """Ignored below cluster level 6."""
     @_builtins.property
     def expected_definition(self) -> _databases_pb2.Database:
         """The current definition without counters. The nodes compare its fields.
@@ -214,10 +217,11 @@ class ReplaceDefinitionRequest(_message.Message):
         statement_id: _builtins.int = ...,
         undoes: _abc.Iterable[_builtins.int] | None = ...,
         undoes_period: _changes_pb2.StatementPeriod | None = ...,
+        statement_continues: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["definition", b"definition", "expected_definition", b"expected_definition", "undoes_period", b"undoes_period"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "definition", b"definition", "expected_definition", b"expected_definition", "statement_id", b"statement_id", "undoes", b"undoes", "undoes_period", b"undoes_period"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "definition", b"definition", "expected_definition", b"expected_definition", "statement_continues", b"statement_continues", "statement_id", b"statement_id", "undoes", b"undoes", "undoes_period", b"undoes_period"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -55,6 +55,7 @@ class SchemaUndo:
         self.has_begun = False
         self._make_plan(record_counts=None)
         self._descriptions = self._describe_differences()
+        self._has_records_to_write = False
 
     def _make_plan(self, record_counts: Mapping[int, int] | None) -> None:
         live = self._live.schema
@@ -95,7 +96,12 @@ class SchemaUndo:
 
     async def relax_schema(self) -> None:
         """Remove the added constraints and indexes, and bring back the dropped classes without theirs."""
+        self._has_records_to_write = True
         await self._change_classes(self._plan_relaxing_step)
+
+    def is_final(self) -> bool:
+        """Return whether the live definition needs no further step."""
+        return self._is_live(self._plan.final)
 
     def _plan_relaxing_step(self) -> Database:
         self._make_plan(record_counts=None)
@@ -110,6 +116,7 @@ class SchemaUndo:
         Raises:
             UndoSchemaConflict: something was not reverted, and conflicts are not skipped.
         """
+        self._has_records_to_write = False
         await self._live.refresh_schema()
         await self._change_classes(self._plan_restoring_step)
         for key, task in list(self._planner.tasks.items()):
@@ -176,11 +183,12 @@ class SchemaUndo:
             self._attempt.report_progress("schema")
             await self._attempt.check_ownership()
             self._planner.expect_definition(target)
+            continues = self._has_records_to_write or len(target.indexes) < len(self._plan.final.indexes)
             hit_failpoint("recovery.undo.schema.before")
             with contextlib.suppress(DefinitionOutdated):
                 # A step whose response was lost cannot do harm later, because it expects today's definition.
                 with contextlib.suppress(OutcomeUnknown):
-                    await self._live.replace_definition(target)
+                    await self._live.replace_definition(target, continues=continues)
                 self.has_begun = True
             hit_failpoint("recovery.undo.schema.after")
             await self._live.refresh_schema()

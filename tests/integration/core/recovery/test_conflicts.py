@@ -13,6 +13,7 @@ from quiesce.errors import (
     InvalidRequest,
     NoLeader,
     OutsideRecoveryWindow,
+    RepeatedRecoveryUnsafe,
     UndoConflict,
     UnknownStatement,
 )
@@ -25,7 +26,7 @@ from quiesce_cli.terminal.part_recovery import format_planned_record
 from quiesce_core.recovery import checks, undo_selection, worksheet, writer
 from tests.support.core.archived_site import ArchivedSite, read_ages, read_documents, site
 from tests.support.core.site import ADA, ADA_KNOWS_BOB, BOB, CY, limit_writes
-from tests.support.nodes.changes import set_change_log, trim
+from tests.support.nodes.changes import read_changes, set_change_log, trim
 
 pytestmark = pytest.mark.extended
 
@@ -193,7 +194,7 @@ def test_a_rerun_keeps_deletions_and_changes_of_intact_records(site: ArchivedSit
 
 @pytest.mark.usefixtures("single_steps")
 @pytest.mark.parametrize("event", ["undone", "trimmed", "off"])
-def test_a_rerun_finishes_after_an_undo_or_without_the_change_log(site: ArchivedSite, event: str) -> None:
+def test_a_rerun_finishes_after_an_undo_but_needs_force_without_the_change_log(site: ArchivedSite, event: str) -> None:
     recover = partial(site.recover, site.back_up(), "Person")
     expected = read_documents(site)
     site.sql("DELETE VERTEX Person")
@@ -204,8 +205,52 @@ def test_a_rerun_finishes_after_an_undo_or_without_the_change_log(site: Archived
     else:
         site.replica.apply_ok(trim(site.position) if event == "trimmed" else set_change_log(enabled=False))
     site.attempt = unfinished
-    recover(continues=True)
+    if event != "undone":
+        with pytest.raises(RepeatedRecoveryUnsafe, match="their writes are unknown"):
+            recover(continues=True)
+        assert site.write_count == 0
+    recover(continues=True, force=event != "undone")
     assert read_documents(site) == expected
+
+
+@pytest.mark.usefixtures("single_steps")
+@pytest.mark.parametrize("removed", ["class", "lightweight edge"])
+def test_a_rerun_needs_force_to_bring_back_what_has_no_record(site: ArchivedSite, removed: str) -> None:
+    def set_edge(*, exists: bool) -> None:
+        for rid, bag, target in ((BOB, "out_Knows", CY), (CY, "in_Knows", BOB)):
+            site.write([update(rid, {**site.read(rid).document(), bag: LinkBag([target] * exists)}, unsafe=True)])
+
+    set_edge(exists=True)
+    site.sql("CREATE CLASS Note", "INSERT INTO Note SET n = 1", "INSERT INTO Note SET n = 2")
+    recover = partial(site.recover, site.back_up(), "Person", "Note")
+    site.sql("DROP CLASS Note")
+    interrupt(site, recover, after_writes=1)
+    site.sql("DROP CLASS Note") if removed == "class" else set_edge(exists=False)
+    with pytest.raises(RepeatedRecoveryUnsafe, match=removed):
+        recover(continues=True)
+    assert recover(continues=True, force=True).put_back
+
+
+@pytest.mark.usefixtures("single_steps")
+@pytest.mark.parametrize(
+    "statements",
+    [
+        ["UPDATE Person SET age = 0"],
+        ["DELETE VERTEX Person"],
+        ["DROP INDEX Person.name", "DROP CLASS Knows UNSAFE", "UPDATE Person SET age = 0"],
+        ["CREATE PROPERTY Person.age INTEGER (MIN 30)", "UPDATE Person SET age = 31"],
+        ["CREATE CLASS Note", "DROP INDEX Person.name"],
+    ],
+)
+def test_only_the_last_change_of_an_undo_ends_its_statement(site: ArchivedSite, statements: list[str]) -> None:
+    """A promotion lists the statements whose last change announces another one."""
+    ids = [site.run(statement) for statement in statements]
+    start = site.position
+    site.undo(ids)
+    *earlier, last = (change.statement_continues for change in read_changes(site.replica.state.store, start))
+    assert earlier
+    assert all(earlier)
+    assert not last
 
 
 @pytest.mark.usefixtures("single_steps")

@@ -12,12 +12,15 @@ from quiesce.errors import (
     ChangeLogOff,
     DatabaseNotInHistory,
     NoArchive,
+    PartlyApplied,
     StatementRunning,
+    StatementUnfinished,
     UnknownSnapshot,
     UnknownStatement,
 )
 from quiesce.records import create
 from quiesce.records.changes import ChangePosition
+from quiesce.sql.writes import changes as sql_changes
 from quiesce.v1.history_pb2 import GetHistoryRequest
 from quiesce.v1.recovery_job_pb2 import RecoverRequest
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
@@ -25,6 +28,7 @@ from quiesce.v1.users_pb2 import DatabaseGrant
 from quiesce_coordinator.repositories.archiver_link import ArchiverLink
 from quiesce_coordinator.repositories.statements import StatementSearch
 from quiesce_core.repository import Repository
+from quiesce_core.repository.archive.search import MAX_STATEMENT_PAUSE_MS
 from quiesce_core.server.access import CALLER, Caller
 from quiesce_core.snapshot.lineage import Lineage
 from tests.support.core.archived_site import ArchivedSite
@@ -113,6 +117,31 @@ async def test_a_statement_that_still_writes_is_not_undone(world: DelayedArchive
     world.site.cluster.hooks["get_change_log"] = write_again
     with pytest.raises(StatementRunning):
         await world.resolve_undo(7)
+
+
+async def test_unfinished_statement_needs_force(world: DelayedArchive, monkeypatch: pytest.MonkeyPatch) -> None:
+    site = world.site
+    monkeypatch.setattr(sql_changes, "BATCH_RECORDS", 1)
+    site.sql("CREATE PROPERTY Note.n INTEGER (MAX 2)", "INSERT INTO Note SET n = 1", "INSERT INTO Note SET n = 2")
+    with pytest.raises(PartlyApplied):
+        site.sql("UPDATE Note SET n = n + 1")
+    unfinished = site.history().statements[0].id
+    site.sql("UPDATE Note SET n = 1 LIMIT 1")
+    # Its last batch changes nothing.
+    finished = site.run("UPDATE Note SET n = 2")
+    site.flush()
+
+    await world.resolve_undo(finished)
+    request = RecoverRequest(undo={"statement_ids": [unfinished, finished]})
+    with pytest.raises(StatementUnfinished, match=f"{unfinished:016x}"):
+        await world.search.resolve_undo(world, request)
+    request.force = True
+    await world.search.resolve_undo(world, request)
+
+    site.time_ms += MAX_STATEMENT_PAUSE_MS
+    site.sql("INSERT INTO Note SET n = 0")
+    site.flush()
+    await world.resolve_undo(unfinished)
 
 
 async def test_history_does_not_reveal_a_label_that_the_caller_cannot_see(world: DelayedArchive) -> None:

@@ -51,6 +51,9 @@ from quiesce_cli.terminal.part_recovery import NOT_ATOMIC, ON_CONFLICT, add_step
     help="What to do if the undo conflicts with a later change, a unique key or a constraint.  [default: fail]",
 )
 @add_steps_option
+@click.option(
+    "--force", is_flag=True, help="Also undo a statement that has not finished, because it failed or was stopped."
+)
 @coordinator_repository_option
 @click.option("--dry-run", is_flag=True, help="Show what would be reverted, without changing anything.")
 @click.option("--detach", is_flag=True, help="Start the undo without waiting for it to finish.")
@@ -67,7 +70,7 @@ def undo_statement(
     coordinator: str,
     dry_run: bool,
     detach: bool,
-    **options: Any,  # --user, --on-conflict, --allow-steps and --repository, passed unchanged to every job.
+    **options: Any,  # The other options, passed unchanged to every job.
 ) -> None:
     """Revert statements or a whole migration while keeping all later changes.
 
