@@ -22,6 +22,7 @@ OPTIONS_BY_ARGUMENT = {
     "discard_unfinished": "--discard-unfinished",
     "drill_every": "--drill-every",
     "dry_run": "--dry-run",
+    "exclude_revocations": "--without-revocations",
     "exclude_users": "--without-users",
     "fail_if_busy": "--fail-if-busy",
     "force": "--force",

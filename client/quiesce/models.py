@@ -1800,12 +1800,18 @@ class RestoreExclusions(Model[node_pb2.RestoreExclusions], message=node_pb2.Rest
         users: ``bool``. Exclude users, roles and tokens.
         staging: ``bool``. The new cluster is for staging. It need not continue the old cluster's backups, so its
             policies may stay paused.
+        revocations: ``bool``. Do not apply the revocations that followed the recovery point, so that revoked tokens and
+            passwords work again.
+        revoked_access: ``RevokedAccess | None``. Set by the coordinator, and ignored in a RestoreSnapshotRequest. A
+            node's status shows it only to daemons.
     """
 
     databases: list[str]
     indexes: list[str]
     users: bool
     staging: bool
+    revocations: bool
+    revoked_access: RevokedAccess | None
 
 
 class RestoreNodeRequest(Model[node_pb2.RestoreNodeRequest], message=node_pb2.RestoreNodeRequest):
@@ -1860,6 +1866,7 @@ class RestorePlan(Model[node_pb2.RestorePlan], message=node_pb2.RestorePlan):
         finished_node_ids: ``list[int]``. If the restore continues an interrupted one: the nodes that have already
             finished.
         standby_promoted: ``bool``. Those nodes formed a standby, which has since been promoted.
+        revoked_access: ``RevokedAccess | None``.
         point_manifest: ``str``. See RestoreProgress. Set only by PlanRestore.
     """
 
@@ -1872,6 +1879,7 @@ class RestorePlan(Model[node_pb2.RestorePlan], message=node_pb2.RestorePlan):
     omits_later_changes: bool
     finished_node_ids: list[int]
     standby_promoted: bool
+    revoked_access: RevokedAccess | None
     point_manifest: str
 
 
@@ -1979,6 +1987,20 @@ class RetentionRules(Model[policies_pb2.RetentionRules], message=policies_pb2.Re
     yearly: int
     within: timedelta
     minimum: int
+
+
+class RevokedAccess(Model[node_pb2.RevokedAccess], message=node_pb2.RevokedAccess):
+    """The access that the users of a recovery point lost afterwards, and that a restore does not bring back.
+
+    Attributes:
+        users: ``list[UserRevocation]``. Sorted by name.
+        known_until: ``timedelta``. All revocations up to this time are included. 0 if none were looked for.
+        is_current: ``bool``. Whether the archive was read to its end without a gap.
+    """
+
+    users: list[UserRevocation]
+    known_until: timedelta
+    is_current: bool
 
 
 class Schedule(Model[policies_pb2.Schedule], message=policies_pb2.Schedule):
@@ -2476,6 +2498,25 @@ class User(Model[users_pb2.User], message=users_pb2.User):
     tokens: list[TokenInfo]
     has_password: bool
     grants: list[DatabaseGrant]
+
+
+class UserRevocation(Model[node_pb2.UserRevocation], message=node_pb2.UserRevocation):
+    """What one user lost after a recovery point.
+
+    Attributes:
+        user: ``str``.
+        deleted: ``bool``.
+        password: ``bool``. The password was changed, so the user is restored without one.
+        token_ids: ``list[str]``. The `TokenInfo.id` of each revoked token.
+        remaining: ``User | None``. Set if the user was locked, or lost a right or a database: the `roles`, `databases`,
+            `grants` and `locked` to restore. A user who has lost all databases is locked.
+    """
+
+    user: str
+    deleted: bool
+    password: bool
+    token_ids: list[str]
+    remaining: User | None
 
 
 class VerifyProgress(Model[snapshots_pb2.VerifyProgress], message=snapshots_pb2.VerifyProgress):

@@ -10,7 +10,8 @@ from dev.scripts.limit_pages import render_internal_limits, render_limits
 from dev.scripts.references import render_references
 from quiesce.errors import ExitCode, NotApplied, QuiesceError, list_error_classes
 from quiesce.v1.access_pb2 import RIGHT_CONNECT, RIGHT_PUBLIC, RIGHT_WRITE, Right, Role
-from quiesce_core.server.access import ROLE_RIGHTS, format_right, get_required_right
+from quiesce_core.schema.accounts import ROLE_RIGHTS
+from quiesce_core.server.access import format_right, get_required_right
 
 DOCS = ROOT / "docs"
 

@@ -38,7 +38,8 @@ from quiesce_coordinator.jobs import runner
 from quiesce_coordinator.scheduling import policies
 from quiesce_core.repository.maintenance.recovery_kit import MAX_RECEIPTS
 from quiesce_core.repository.maintenance.summary import GROWTH_DAYS
-from quiesce_core.server.access import ROLE_RIGHTS, get_required_right
+from quiesce_core.schema.accounts import ROLE_RIGHTS
+from quiesce_core.server.access import get_required_right
 from quiesce_core.server.server import RpcServer
 from quiesce_core.snapshot.manifest import MAX_ANCESTORS
 from tests.support.sampling import EXHAUSTIVE

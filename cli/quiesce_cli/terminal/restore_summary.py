@@ -5,7 +5,7 @@ from typing import Any
 
 from quiesce.records.recovery_target import format_point
 from quiesce.text import escape_to_single_line, format_amount, format_protection, format_time
-from quiesce.v1.node_pb2 import NodeStatus, RestorePlan
+from quiesce.v1.node_pb2 import NodeStatus, RestorePlan, UserRevocation
 from quiesce.v1.snapshots_pb2 import RestoreSnapshotRequest
 from quiesce_cli.terminal.output import Output
 from quiesce_cli.terminal.source.point import print_point
@@ -163,17 +163,18 @@ class RestoreSummary:
             texts.append(
                 f"users, with their passwords and tokens ({reason}). Create new ones: quiesce users create --help"
             )
+        if revocations := self.plan.revoked_access.users:
+            texts.append(
+                f"access that was revoked later: {'; '.join(map(_describe_revocation, revocations))}. If you are "
+                'locked out, see "Get in with the cluster\'s keys" in docs/guide/security.md'
+            )
         if self.point is not None:
             snapshot_time = format_time(self.snapshot.log_position.time_ms)
             texts.append(f"any policy changes made after the snapshot ({snapshot_time})")
         return [*texts, *describe_omissions(self.manifest)]
 
     def _list_warnings(self) -> list[str]:
-        """Return warnings about users who could not be restored, and about revoked credentials that work again.
-
-        A restore rolls back user accounts along with the data. For example, a token that was revoked on Tuesday is
-        valid again after a restore to Monday.
-        """
+        """Return warnings about users who could not be restored, and about revocations that the restore cannot know."""
         user_table = self._get_user_table()
         if user_table is None:
             return []
@@ -185,19 +186,32 @@ class RestoreSummary:
                 "Recreate the users, or restore from another encrypted repository."
             )
 
-        # Users are restored as of the recovery point if the archive records user changes, or else as of the snapshot.
-        snapshot_ms = self.snapshot.log_position.time_ms
-        users_as_of_ms = self.point.time_ms if self.point and user_table.changes_logged else snapshot_ms
-        # No revocation is lost if all archived user changes were replayed, or if a standby will go on to apply them.
-        is_at_end = self.request.at.end and not self.plan.finished_node_ids
-        replayed_all_user_changes = is_at_end and users_as_of_ms > snapshot_ms
-        if user_table.user_count and not (replayed_all_user_changes or self.request.standby):
+        revoked = self.plan.revoked_access
+        # A standby goes on to apply the later changes.
+        if user_table.user_count and not (revoked.is_current or self.request.standby):
+            # Early versions did not archive the changes to users.
+            point_ms = self.point.time_ms if self.point and user_table.changes_logged else 0
+            known_until_ms = max(revoked.known_until_ms, point_ms, self.snapshot.log_position.time_ms)
             warnings.append(
-                f"users are restored as of {format_time(users_as_of_ms)}. Later revocations are lost: "
+                f"revocations are applied up to {format_time(known_until_ms)}. Later revocations are lost: "
                 "revoked tokens, old passwords, and deleted or locked users work again. "
                 "Check `quiesce users` and `quiesce users tokens`."
             )
         return warnings
+
+
+def _describe_revocation(revocation: UserRevocation) -> str:
+    """Return a string such as "the password and 2 tokens of `ada`"."""
+    if revocation.deleted:
+        return f"user `{revocation.user}`"
+    parts = []
+    if revocation.password:
+        parts.append("the password")
+    if revocation.token_ids:
+        parts.append(format_amount(len(revocation.token_ids), "tokens"))
+    if revocation.HasField("remaining"):
+        parts.append("all rights (locked)" if revocation.remaining.locked else "some rights")
+    return f"{' and '.join(parts)} of `{revocation.user}`"
 
 
 def format_user_counts(user_table: UserTableSummary) -> str:

@@ -43,6 +43,18 @@ class Changes:
     Watch = RpcMethod("quiesce.v1.Changes.Watch", changes_pb2.WatchRequest, changes_pb2.WatchResponse)
 
 
+class Users:
+    LogIn = RpcMethod("quiesce.v1.Users.LogIn", users_pb2.LogInRequest, users_pb2.Token)
+    WhoAmI = RpcMethod("quiesce.v1.Users.WhoAmI", users_pb2.WhoAmIRequest, users_pb2.User)
+    Create = RpcMethod("quiesce.v1.Users.Create", users_pb2.CreateUserRequest, users_pb2.User)
+    Update = RpcMethod("quiesce.v1.Users.Update", users_pb2.UpdateUserRequest, users_pb2.User)
+    SetPassword = RpcMethod("quiesce.v1.Users.SetPassword", users_pb2.SetPasswordRequest, users_pb2.User)
+    Delete = RpcMethod("quiesce.v1.Users.Delete", users_pb2.DeleteUserRequest, users_pb2.DeleteUserResponse)
+    List = RpcMethod("quiesce.v1.Users.List", users_pb2.ListUsersRequest, users_pb2.ListUsersResponse)
+    CreateToken = RpcMethod("quiesce.v1.Users.CreateToken", users_pb2.CreateTokenRequest, users_pb2.Token)
+    RevokeTokens = RpcMethod("quiesce.v1.Users.RevokeTokens", users_pb2.RevokeTokensRequest, users_pb2.RevokeTokensResponse)
+
+
 class Node:
     GetStatus = RpcMethod("quiesce.v1.Node.GetStatus", node_pb2.GetStatusRequest, node_pb2.NodeStatus)
     ListMembers = RpcMethod("quiesce.v1.Node.ListMembers", node_pb2.ListMembersRequest, node_pb2.MemberList)
@@ -73,18 +85,6 @@ class Records:
     ScanIndex = RpcMethod("quiesce.v1.Records.ScanIndex", records_pb2.ScanIndexRequest, records_pb2.ScanIndexResponse)
     ReadRanges = RpcMethod("quiesce.v1.Records.ReadRanges", records_pb2.ReadRangesRequest, records_pb2.ReadRangesResponse)
     OpenView = RpcMethod("quiesce.v1.Records.OpenView", records_pb2.OpenViewRequest, records_pb2.OpenViewResponse)
-
-
-class Users:
-    LogIn = RpcMethod("quiesce.v1.Users.LogIn", users_pb2.LogInRequest, users_pb2.Token)
-    WhoAmI = RpcMethod("quiesce.v1.Users.WhoAmI", users_pb2.WhoAmIRequest, users_pb2.User)
-    Create = RpcMethod("quiesce.v1.Users.Create", users_pb2.CreateUserRequest, users_pb2.User)
-    Update = RpcMethod("quiesce.v1.Users.Update", users_pb2.UpdateUserRequest, users_pb2.User)
-    SetPassword = RpcMethod("quiesce.v1.Users.SetPassword", users_pb2.SetPasswordRequest, users_pb2.User)
-    Delete = RpcMethod("quiesce.v1.Users.Delete", users_pb2.DeleteUserRequest, users_pb2.DeleteUserResponse)
-    List = RpcMethod("quiesce.v1.Users.List", users_pb2.ListUsersRequest, users_pb2.ListUsersResponse)
-    CreateToken = RpcMethod("quiesce.v1.Users.CreateToken", users_pb2.CreateTokenRequest, users_pb2.Token)
-    RevokeTokens = RpcMethod("quiesce.v1.Users.RevokeTokens", users_pb2.RevokeTokensRequest, users_pb2.RevokeTokensResponse)
 
 
 class Jobs:

@@ -10,6 +10,7 @@ from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from quiesce.v1 import changes_pb2 as _changes_pb2
 from quiesce.v1 import recovery_target_pb2 as _recovery_target_pb2
+from quiesce.v1 import users_pb2 as _users_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -1676,15 +1677,23 @@ class RestoreExclusions(_message.Message):
     INDEXES_FIELD_NUMBER: _builtins.int
     USERS_FIELD_NUMBER: _builtins.int
     STAGING_FIELD_NUMBER: _builtins.int
+    REVOCATIONS_FIELD_NUMBER: _builtins.int
+    REVOKED_ACCESS_FIELD_NUMBER: _builtins.int
     users: _builtins.bool
     """Exclude users, roles and tokens."""
     staging: _builtins.bool
     """The new cluster is for staging. It need not continue the old cluster's backups, so its policies may stay paused."""
+    revocations: _builtins.bool
+    """Do not apply the revocations that followed the recovery point, so that revoked tokens and passwords work again."""
     @_builtins.property
     def databases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def indexes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The indexes to exclude, each as DATABASE/INDEX."""
+
+    @_builtins.property
+    def revoked_access(self) -> Global___RevokedAccess:
+        """Set by the coordinator, and ignored in a RestoreSnapshotRequest. A node's status shows it only to daemons."""
 
     def __init__(
         self,
@@ -1693,14 +1702,90 @@ class RestoreExclusions(_message.Message):
         indexes: _abc.Iterable[_builtins.str] | None = ...,
         users: _builtins.bool = ...,
         staging: _builtins.bool = ...,
+        revocations: _builtins.bool = ...,
+        revoked_access: Global___RevokedAccess | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["revoked_access", b"revoked_access"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["databases", b"databases", "indexes", b"indexes", "staging", b"staging", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["databases", b"databases", "indexes", b"indexes", "revocations", b"revocations", "revoked_access", b"revoked_access", "staging", b"staging", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RestoreExclusions: _TypeAlias = RestoreExclusions  # noqa: Y015
+
+@_typing.final
+class RevokedAccess(_message.Message):
+    """The access that the users of a recovery point lost afterwards, and that a restore does not bring back."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    USERS_FIELD_NUMBER: _builtins.int
+    KNOWN_UNTIL_MS_FIELD_NUMBER: _builtins.int
+    IS_CURRENT_FIELD_NUMBER: _builtins.int
+    known_until_ms: _builtins.int
+    """All revocations up to this time are included, in Unix milliseconds. 0 if none were looked for."""
+    is_current: _builtins.bool
+    """Whether the archive was read to its end without a gap."""
+    @_builtins.property
+    def users(self) -> _containers.RepeatedCompositeFieldContainer[Global___UserRevocation]:
+        """Sorted by name."""
+
+    def __init__(
+        self,
+        *,
+        users: _abc.Iterable[Global___UserRevocation] | None = ...,
+        known_until_ms: _builtins.int = ...,
+        is_current: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_current", b"is_current", "known_until_ms", b"known_until_ms", "users", b"users"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RevokedAccess: _TypeAlias = RevokedAccess  # noqa: Y015
+
+@_typing.final
+class UserRevocation(_message.Message):
+    """What one user lost after a recovery point."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    USER_FIELD_NUMBER: _builtins.int
+    DELETED_FIELD_NUMBER: _builtins.int
+    PASSWORD_FIELD_NUMBER: _builtins.int
+    TOKEN_IDS_FIELD_NUMBER: _builtins.int
+    REMAINING_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
+    deleted: _builtins.bool
+    password: _builtins.bool
+    """The password was changed, so the user is restored without one."""
+    @_builtins.property
+    def token_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The `TokenInfo.id` of each revoked token."""
+
+    @_builtins.property
+    def remaining(self) -> _users_pb2.User:
+        """Set if the user was locked, or lost a right or a database: the `roles`, `databases`, `grants` and `locked` to
+        restore. A user who has lost all databases is locked.
+        """
+
+    def __init__(
+        self,
+        *,
+        user: _builtins.str = ...,
+        deleted: _builtins.bool = ...,
+        password: _builtins.bool = ...,
+        token_ids: _abc.Iterable[_builtins.str] | None = ...,
+        remaining: _users_pb2.User | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["remaining", b"remaining"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted", b"deleted", "password", b"password", "remaining", b"remaining", "token_ids", b"token_ids", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UserRevocation: _TypeAlias = UserRevocation  # noqa: Y015
 
 @_typing.final
 class RestorePlan(_message.Message):
@@ -1717,6 +1802,7 @@ class RestorePlan(_message.Message):
     OMITS_LATER_CHANGES_FIELD_NUMBER: _builtins.int
     FINISHED_NODE_IDS_FIELD_NUMBER: _builtins.int
     STANDBY_PROMOTED_FIELD_NUMBER: _builtins.int
+    REVOKED_ACCESS_FIELD_NUMBER: _builtins.int
     POINT_MANIFEST_FIELD_NUMBER: _builtins.int
     with_users: _builtins.bool
     """Whether the users in the snapshot are restored."""
@@ -1742,6 +1828,8 @@ class RestorePlan(_message.Message):
     def finished_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """If the restore continues an interrupted one: the nodes that have already finished."""
 
+    @_builtins.property
+    def revoked_access(self) -> Global___RevokedAccess: ...
     def __init__(
         self,
         *,
@@ -1754,11 +1842,12 @@ class RestorePlan(_message.Message):
         omits_later_changes: _builtins.bool = ...,
         finished_node_ids: _abc.Iterable[_builtins.int] | None = ...,
         standby_promoted: _builtins.bool = ...,
+        revoked_access: Global___RevokedAccess | None = ...,
         point_manifest: _builtins.bytes = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["point", b"point", "protection", b"protection"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["point", b"point", "protection", b"protection", "revoked_access", b"revoked_access"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["finished_node_ids", b"finished_node_ids", "manifest", b"manifest", "omits_later_changes", b"omits_later_changes", "point", b"point", "point_manifest", b"point_manifest", "protection", b"protection", "snapshot_id", b"snapshot_id", "staging", b"staging", "standby_promoted", b"standby_promoted", "with_users", b"with_users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["finished_node_ids", b"finished_node_ids", "manifest", b"manifest", "omits_later_changes", b"omits_later_changes", "point", b"point", "point_manifest", b"point_manifest", "protection", b"protection", "revoked_access", b"revoked_access", "snapshot_id", b"snapshot_id", "staging", b"staging", "standby_promoted", b"standby_promoted", "with_users", b"with_users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

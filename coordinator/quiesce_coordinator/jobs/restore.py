@@ -203,6 +203,7 @@ def _describe_restored_state(request: RestoreNodeRequest) -> dict[str, object]:
         "without_databases": set(request.exclusions.databases),
         "without_indexes": set(request.exclusions.indexes),
         "with_users": request.with_users,
+        "without_revocations": request.exclusions.revocations,
         "staging": request.exclusions.staging,
         "standby": request.HasField("standby"),
     }

@@ -38,6 +38,8 @@ def format_finish_command(request: RestoreNodeRequest) -> str:
         words.append("--staging")
     elif request.exclusions.users:
         words.append("--without-users")
+    if request.exclusions.revocations:
+        words.append("--without-revocations")
     if request.HasField("standby"):
         words.append("--standby")
     return shlex.join(words)

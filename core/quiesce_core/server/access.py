@@ -51,7 +51,6 @@ from quiesce.v1.access_pb2 import (
     AUDIT_RULE_NEVER,
     RIGHT_AUDIT,
     RIGHT_BACKUP,
-    RIGHT_CANCEL,
     RIGHT_CONNECT,
     RIGHT_COORDINATE,
     RIGHT_MEMBERS,
@@ -60,7 +59,6 @@ from quiesce.v1.access_pb2 import (
     RIGHT_PUBLIC,
     RIGHT_PURGE,
     RIGHT_READ,
-    RIGHT_RESTORE,
     RIGHT_RETENTION,
     RIGHT_SCHEMA,
     RIGHT_SECURITY,
@@ -68,14 +66,7 @@ from quiesce.v1.access_pb2 import (
     RIGHT_USERS,
     RIGHT_WRITE,
     ROLE_ADMIN,
-    ROLE_AUDITOR,
-    ROLE_BACKUP,
-    ROLE_DEVELOPER,
-    ROLE_MONITOR,
-    ROLE_OPERATOR,
     ROLE_PURGER,
-    ROLE_READER,
-    ROLE_WRITER,
     Right,
     Role,
     audit_rule,
@@ -91,6 +82,7 @@ from quiesce.v1.records_pb2 import CombineRequest
 from quiesce.v1.recovery_job_pb2 import RecoverRequest
 from quiesce.v1.users_pb2 import DatabaseGrant, User
 from quiesce_core.base.waiting import run_periodically
+from quiesce_core.schema.accounts import ALL_RIGHTS, ROLE_RIGHTS, Rights, combine_rights
 from quiesce_core.schema.grants import build_suspension_error
 from quiesce_core.schema.security import NOTHING_CLOSED, SecurityClasses
 from quiesce_core.schema.system import SYSTEM
@@ -99,26 +91,11 @@ from quiesce_core.server.audit.trail import AuditTrail
 from quiesce_core.server.calls import Context, format_source
 from quiesce_core.server.shares import CallerClass, Principal
 
-Rights = frozenset[Right.ValueType]
 # Returns a context manager that wraps the check of an unknown token, to limit the cost of such checks.
 TokenCheckLimit = Callable[[Context], AbstractAsyncContextManager[object]]
 # Reads the request of a call that was denied to this caller. Returns None if the request is not available.
 DeniedRequestReader = Callable[[Context, "Caller"], Awaitable[Message | None]]
 
-ALL_RIGHTS: Rights = frozenset(Right.values()) - {RIGHT_UNSPECIFIED}
-ROLE_RIGHTS: Mapping[Role.ValueType, Rights] = {
-    ROLE_READER: frozenset({RIGHT_READ}),
-    ROLE_WRITER: frozenset({RIGHT_READ, RIGHT_WRITE}),
-    ROLE_DEVELOPER: frozenset({RIGHT_READ, RIGHT_WRITE, RIGHT_SCHEMA}),
-    ROLE_MONITOR: frozenset({RIGHT_MONITOR}),
-    ROLE_BACKUP: frozenset({RIGHT_MONITOR, RIGHT_CANCEL, RIGHT_BACKUP}),
-    ROLE_OPERATOR: frozenset(
-        {RIGHT_MONITOR, RIGHT_CANCEL, RIGHT_BACKUP, RIGHT_RESTORE, RIGHT_RETENTION, RIGHT_MEMBERS}
-    ),
-    ROLE_ADMIN: ALL_RIGHTS - {RIGHT_PURGE, RIGHT_COORDINATE},
-    ROLE_PURGER: frozenset({RIGHT_PURGE}),
-    ROLE_AUDITOR: frozenset({RIGHT_AUDIT}),
-}
 # The user whose token `quiesce init` saves for a new cluster.
 FIRST_ADMIN = "first-admin"
 # The roles of the administrators that `quiesce init` and `quiesce restore` set up: every right of the public protocol.
@@ -168,9 +145,8 @@ class Caller:
     @classmethod
     def from_user(cls, user: User) -> Caller:
         """Return a caller with the combined rights of a user's roles."""
-        rights = frozenset[Right.ValueType]().union(*(ROLE_RIGHTS.get(role, ()) for role in user.roles))
         grants = {grant.database: grant for grant in user.grants}
-        return cls(user.name, rights | {RIGHT_CONNECT}, frozenset(user.databases), grants=grants)
+        return cls(user.name, combine_rights(user.roles) | {RIGHT_CONNECT}, frozenset(user.databases), grants=grants)
 
     @cached_attribute
     def reused_names(self) -> frozenset[str]:

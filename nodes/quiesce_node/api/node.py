@@ -19,12 +19,14 @@ from quiesce.errors import ClusterDegraded, DamagedStore, InvalidRequest, NotAwa
 from quiesce.internal.v1 import checkpoints_pb2, checkpoints_pb2_grpc, node_restore_pb2, node_restore_pb2_grpc
 from quiesce.text import clock_ms
 from quiesce.v1 import node_pb2, node_pb2_grpc
+from quiesce.v1.access_pb2 import RIGHT_COORDINATE
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, SERVING_STATE_SERVING, NodeStatus, ServingState
 from quiesce_core.base.leases import LEARNER_BACKUP_LEVEL, find_drain_lease
 from quiesce_core.base.waiting import retry
 from quiesce_core.daemon.metrics import build_gauge, build_unlabeled_gauge
 from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.repository.storage.sas_token import read_sas_expiry_ms
+from quiesce_core.server.access import has_right
 from quiesce_core.server.calls import Context, get_remaining_timeout_s
 from quiesce_core.server.measurements import ClientTraffic
 from quiesce_core.server.tls import read_certificate_expiry
@@ -81,7 +83,10 @@ class NodeService(
     async def GetStatus(self, _request: node_pb2.GetStatusRequest, context: Context) -> node_pb2.NodeStatus:
         """Return the node's status."""
         self.calls.check_cluster_id(context)
-        return self.get_status()
+        status = self.get_status()
+        if status.restored_by.exclusions.HasField("revoked_access") and not has_right(RIGHT_COORDINATE):
+            status.restored_by.exclusions.ClearField("revoked_access")
+        return status
 
     def get_status(self) -> node_pb2.NodeStatus:
         """Collect the current status from all components of this node, without contacting other nodes."""

@@ -38,12 +38,12 @@ from quiesce.text import clock_ms
 from quiesce.v1 import records_pb2, users_pb2, users_pb2_grpc
 from quiesce.v1.access_pb2 import RIGHT_COORDINATE, RIGHT_USERS
 from quiesce.v1.users_pb2 import DatabaseGrant, Token, TokenInfo, User
+from quiesce_core.schema.accounts import ROLE_RIGHTS, TOKEN_ID_CHARACTERS
 from quiesce_core.schema.grants import renew_grants, resolve_grants
 from quiesce_core.server.access import (
     CALLER,
     FIRST_ADMIN,
     KEY_HOLDER,
-    ROLE_RIGHTS,
     Caller,
     LocalUserDirectory,
     generate_token,
@@ -68,8 +68,6 @@ _USER_NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,99}")
 _RESERVED_NAME_PATTERN = re.compile(rf"(node|coordinator)(-\d+)?|daemon|{KEY_HOLDER}|{FIRST_ADMIN}", re.IGNORECASE)
 _PASSWORD_CHARACTERS = range(8, 1_001)
 _DESCRIPTION_CHARACTERS = 200
-# The public id of a token is a prefix of its hash, with this length.
-_TOKEN_ID_CHARACTERS = 16
 # The lifetime of a token issued at login.
 LOG_IN_TTL_MS = 7 * 24 * 3_600_000
 _MAX_CHANGE_ATTEMPTS = 5
@@ -389,7 +387,7 @@ class UsersService(users_pb2_grpc.UsersServicer):
 
         await self._change_account(context, name, append_token, is_local=verified_account is not None)
         # The stored id is the token's full hash, of which clients only get to see a prefix.
-        info.id = info.id[:_TOKEN_ID_CHARACTERS]
+        info.id = info.id[:TOKEN_ID_CHARACTERS]
         return Token(token=token, info=info)
 
     async def _change_account(
@@ -454,7 +452,7 @@ def _describe_account(account: Account, state: StoreState) -> User:
     user = resolve_grants(account.user, state.databases, state.level.level)
     user.has_password = bool(account.password_hash)
     for info in user.tokens:
-        info.id = info.id[:_TOKEN_ID_CHARACTERS]
+        info.id = info.id[:TOKEN_ID_CHARACTERS]
     return user
 
 

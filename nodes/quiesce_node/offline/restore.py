@@ -415,7 +415,7 @@ class SnapshotLoad:
         check_exclusions(self.point, exclusions)
         # Always read the users. A drill does not load them, but must detect if a real restore would fail to.
         self.accounts, self.manifest = read_restored_accounts(self.point, exclusions)
-        if self.point.has_changes:
+        if self.manifest is not self.point.snapshot:
             self.progress.point_manifest = encode_manifest(self.manifest)
 
         self._names = [entry.name for entry in self.point.manifest.databases if entry.name not in exclusions.databases]

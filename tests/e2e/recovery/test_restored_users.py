@@ -52,9 +52,9 @@ def source(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Source]:
             yield Source(cluster, tokens)
 
 
-def build_restore_arguments(cluster: Cluster) -> list[str]:
+def build_restore_arguments(cluster: Cluster, snapshot_id: str = "latest") -> list[str]:
     members = (f"--member={node}={address}" for node, address in cluster.members.items())
-    return ["restore", "latest", f"--coordinator={cluster.coordinator_address}", *members]
+    return ["restore", snapshot_id, f"--coordinator={cluster.coordinator_address}", *members]
 
 
 @pytest.fixture
@@ -64,7 +64,7 @@ def certificates() -> Path:
 
 
 @pytest.mark.long
-def test_a_revocation_ends_one_token_and_a_restore_undoes_it(
+def test_revoked_token_stays_revoked_when_an_earlier_snapshot_is_restored(
     source: Source, certificates: Path, tmp_path: Path
 ) -> None:
     address, authority, kept, leaked = source.cluster.addresses, certificates / "ca.crt", *source.tokens.values()
@@ -74,34 +74,38 @@ def test_a_revocation_ends_one_token_and_a_restore_undoes_it(
     assert run_json(*revoke)["user"] == "web"
     refused(quiesce(*revoke), UnknownTokenId)
     assert [is_accepted(address, authority, token) for token in (kept, leaked)] == [True, False]
-    with source.cluster.client() as client:
+    with source.cluster.client() as client, source.cluster.backups() as backups:
         later = client.users.create_token("web").token
 
         def is_audited() -> bool:
             return any(entry.subject.get("id") == hash_token(leaked)[:16] for entry in client.audit.verify()[0])
 
         until(is_audited, 10, "the audit log has the revocation")
+        [earlier] = open_repository(source.cluster.repository).list_snapshots()
+        backups.create().wait()
 
     options = {"repository": str(source.cluster.repository)}
     with Cluster(tmp_path, size=2, await_restore=True, coordinator_options=options) as restored:
         restored.wait_until_awaiting_restore()
-        restore = build_restore_arguments(restored)
+        restore = build_restore_arguments(restored, earlier.snapshot_id)
         refused(quiesce(*restore, "--staging"), StagingSharesAuthority)
-        assert run_json(*restore, "--dry-run")["tokens"] == 2
+        assert run_json(*restore, "--dry-run")["tokens"] == 1
+        assert run_json(*restore, "--dry-run", "--without-revocations")["tokens"] == 2
         result = run_json(*restore)
-        assert (result["users"], result["tokens"], len(result["warnings"])) == (2, 2, 1)
+        assert (result["users"], result["tokens"], len(result["warnings"])) == (2, 1, 1)
         restored.wait_until_serving()
 
         for node_address in restored.members.values():
             assert [is_accepted(node_address, authority, token) for token in (kept, leaked, later)] == [
                 True,
-                True,
+                False,
                 False,
             ]
         with Client(restored.addresses, token=kept) as web:
             web.database(DATABASE).write([create(person(10), class_name="Person")])
             with pytest.raises(NotAllowed):
                 web.create_database("other")
+            assert not web.admin.status(1).proto.restored_by.exclusions.HasField("revoked_access")
             assert is_accepted(restored.members[1], authority, web.users.log_in("ada", PASSWORD).token)
 
 

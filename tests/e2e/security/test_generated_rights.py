@@ -30,7 +30,7 @@ from quiesce.v1.changes_pb2 import WatchResponse, WatchToken
 from quiesce.v1.records_pb2 import CombineRequest, OpenViewResponse, ScanResponse
 from quiesce.v1.snapshot_records_pb2 import ReadSnapshotSegmentsResponse
 from quiesce_core.orientdb import import_database
-from quiesce_core.server.access import ROLE_RIGHTS
+from quiesce_core.schema.accounts import ROLE_RIGHTS
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.containers import unpack_segment
 from quiesce_node.levels import LEVEL

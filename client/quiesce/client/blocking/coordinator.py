@@ -448,6 +448,7 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
         exclude_databases: Sequence[str] = (),
         exclude_indexes: Sequence[str] = (),
         exclude_users: bool = False,
+        exclude_revocations: bool = False,
         staging: bool = False,
         standby: bool = False,
         at: datetime | str | RecoveryTarget | None = None,
@@ -467,6 +468,7 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
             exclude_databases: the databases to leave out.
             exclude_indexes: the indexes to leave out, each as `DATABASE/INDEX`.
             exclude_users: leave out the users and their tokens.
+            exclude_revocations: also bring back the tokens, passwords, users and rights that were revoked later.
             staging: leave out the users, and reject nodes that trust a certificate authority of the original cluster.
             standby: create a read-only standby that follows the archive. By default, it starts at the archive's end.
             at: also restore the archived changes up to this point. Pass a timezone-aware `datetime`, or a string such
@@ -499,6 +501,7 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
                 exclude_databases=exclude_databases,
                 exclude_indexes=exclude_indexes,
                 exclude_users=exclude_users,
+                exclude_revocations=exclude_revocations,
                 staging=staging,
                 standby=standby,
                 at=at,
@@ -516,6 +519,7 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
         exclude_databases: Sequence[str] = (),
         exclude_indexes: Sequence[str] = (),
         exclude_users: bool = False,
+        exclude_revocations: bool = False,
         staging: bool = False,
         standby: bool = False,
         at: datetime | str | RecoveryTarget | None = None,
@@ -530,6 +534,7 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
             exclude_databases: see `restore`.
             exclude_indexes: see `restore`.
             exclude_users: see `restore`.
+            exclude_revocations: see `restore`.
             staging: see `restore`.
             standby: see `restore`.
             at: see `restore`.
@@ -556,6 +561,7 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
                 exclude_databases=exclude_databases,
                 exclude_indexes=exclude_indexes,
                 exclude_users=exclude_users,
+                exclude_revocations=exclude_revocations,
                 staging=staging,
                 standby=standby,
                 at=at,

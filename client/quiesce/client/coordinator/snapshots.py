@@ -153,6 +153,7 @@ class AsyncSnapshots(ServiceClient):
         exclude_databases: Sequence[str] = (),
         exclude_indexes: Sequence[str] = (),
         exclude_users: bool = False,
+        exclude_revocations: bool = False,
         staging: bool = False,
         standby: bool = False,
         at: datetime | str | RecoveryTarget | None = None,
@@ -172,6 +173,7 @@ class AsyncSnapshots(ServiceClient):
             exclude_databases: the databases to leave out.
             exclude_indexes: the indexes to leave out, each as `DATABASE/INDEX`.
             exclude_users: leave out the users and their tokens.
+            exclude_revocations: also bring back the tokens, passwords, users and rights that were revoked later.
             staging: leave out the users, and reject nodes that trust a certificate authority of the original cluster.
             standby: create a read-only standby that follows the archive. By default, it starts at the archive's end.
             at: also restore the archived changes up to this point. Pass a timezone-aware `datetime`, or a string such
@@ -197,7 +199,11 @@ class AsyncSnapshots(ServiceClient):
             quiesce.errors.NotAwaitingRestore: Cannot restore into node 1 at ... already contains data. ...
         """
         exclusions = arguments.build_message(
-            RestoreExclusions, databases=exclude_databases, indexes=exclude_indexes, users=exclude_users
+            RestoreExclusions,
+            databases=exclude_databases,
+            indexes=exclude_indexes,
+            users=exclude_users,
+            revocations=exclude_revocations,
         )
         request = _build_restore_request(
             snapshot_id,
@@ -228,6 +234,7 @@ class AsyncSnapshots(ServiceClient):
         exclude_databases: Sequence[str] = (),
         exclude_indexes: Sequence[str] = (),
         exclude_users: bool = False,
+        exclude_revocations: bool = False,
         staging: bool = False,
         standby: bool = False,
         at: datetime | str | RecoveryTarget | None = None,
@@ -242,6 +249,7 @@ class AsyncSnapshots(ServiceClient):
             exclude_databases: see `restore`.
             exclude_indexes: see `restore`.
             exclude_users: see `restore`.
+            exclude_revocations: see `restore`.
             staging: see `restore`.
             standby: see `restore`.
             at: see `restore`.
@@ -261,7 +269,11 @@ class AsyncSnapshots(ServiceClient):
             quiesce.errors.NotAwaitingRestore: Cannot restore into node 1 at ... already contains data. ...
         """
         exclusions = arguments.build_message(
-            RestoreExclusions, databases=exclude_databases, indexes=exclude_indexes, users=exclude_users
+            RestoreExclusions,
+            databases=exclude_databases,
+            indexes=exclude_indexes,
+            users=exclude_users,
+            revocations=exclude_revocations,
         )
         request = _build_restore_request(
             snapshot_id,

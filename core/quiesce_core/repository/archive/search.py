@@ -26,7 +26,7 @@ from quiesce.records.changes import (
 )
 from quiesce.text import format_time
 from quiesce.unicode import to_lower_case
-from quiesce.v1.changes_pb2 import Change, ClusterChange
+from quiesce.v1.changes_pb2 import AccountChange, Change, ClusterChange
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive, select_changes
 from quiesce_core.repository.archive.archive_format import ArchiveSpan
@@ -509,6 +509,21 @@ def scan_changes(
             archive.refuse_gap(file.span)
             changes = _decode_changes(archive, file.number, file.messages)
             yield from select_changes(changes, file.span, after, until, database_id)
+
+
+def read_account_changes(change_range: ChangeRange) -> Generator[AccountChange]:
+    """Yield the changes to users in log order, with their secrets. Raises the same errors as `Archive.read_changes`."""
+    archive, after, until = change_range
+
+    def select(span: ArchiveSpan, changes: Iterator[Change]) -> Iterator[AccountChange]:
+        selected = select_changes(changes, span, after, until, database_id=None)
+        return (change.account for change in selected if change.HasField("account"))
+
+    with closing(_scan_files(archive, archive.find_files(after, until))) as files:
+        for file in files:
+            archive.refuse_gap(file.span)
+            if next(select(file.span, _decode_changes(archive, file.number, file.messages)), None) is not None:
+                yield from select(file.span, archive.decode_with_secrets(archive.read_file(file.number)))
 
 
 def read_record_changes(

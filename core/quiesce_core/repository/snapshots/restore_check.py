@@ -8,7 +8,8 @@ from quiesce.v1.node_pb2 import RestoreExclusions
 from quiesce.v1.users_pb2 import User
 from quiesce_core.repository.repository import ObjectListing, Repository
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
-from quiesce_core.repository.snapshots.users import read_changed_accounts
+from quiesce_core.repository.snapshots.revocations import revoke_access
+from quiesce_core.repository.snapshots.users import read_changed_accounts, update_user_counts
 from quiesce_core.repository.storage import storage
 from quiesce_core.schema.grants import GRANT_LEVEL, bind_grant, covers_database, find_grant, get_identity
 from quiesce_core.snapshot.manifest import DatabaseSummary, Manifest
@@ -75,6 +76,9 @@ def read_restored_accounts(point: RecoveryPoint, exclusions: RestoreExclusions) 
             "Add `exclude_users=True` to restore only the databases"
         )
         raise DamagedObject(**{**damage.fields, "detail": detail}) from damage
+    if exclusions.revoked_access.users:
+        accounts = revoke_access(accounts, exclusions.revoked_access)
+        manifest = update_user_counts(manifest, accounts)
     for database in manifest.databases:
         if database.name in exclusions.databases and manifest.source.level >= GRANT_LEVEL:
             users = [account.user for account in accounts if database.name in account.user.databases]

@@ -23,17 +23,20 @@ from quiesce.errors import (
 )
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_time
-from quiesce.v1.node_pb2 import NodeStatus, RestoreExclusions, RestoreNodeRequest, RestorePlan
+from quiesce.v1.node_pb2 import NodeStatus, RestoreExclusions, RestoreNodeRequest, RestorePlan, RevokedAccess
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce.v1.snapshots_pb2 import RestoreSnapshotRequest
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.window import get_snapshot_position
 from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.snapshots.names import NamedSnapshot, find_restore_point, is_valid_name, resolve_name
+from quiesce_core.repository.snapshots.revocations import find_revoked_access
 from quiesce_core.repository.snapshots.targets import find_point, resolve_target
 from quiesce_core.snapshot.manifest import LATEST, Manifest, PolicyDocument, encode_manifest
 
 _END = RecoveryTarget(end=True)
+# Nodes that support only a lower level ignore `RestoreExclusions.revoked_access`.
+_REVOCATION_LEVEL = 6
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +74,7 @@ class PlannedRestore:
             with_users=self.with_users,
             staging=self.exclusions.staging,
             omits_later_changes=self.omits_later_changes,
+            revoked_access=self.exclusions.revoked_access,
         )
 
 
@@ -93,7 +97,7 @@ def plan_restore(
 
     Raises:
         LaterChangesExist: `latest` would lose the changes that were archived after the snapshot.
-        InvalidRequest: an exclusion is malformed, or the snapshot cannot be the base of a standby.
+        InvalidRequest: an exclusion is malformed, a node is too old, or the snapshot cannot be the base of a standby.
         StagingSharesAuthority: certificates of the snapshot's cluster would be valid in a staging cluster.
         SiteIsStandby: the request would create a primary on nodes that are configured as a standby.
         The errors of `resolve_target`.
@@ -116,6 +120,10 @@ def plan_restore(
         _check_standby_base(plan)
     elif target is None and earlier is None:
         plan = replace(plan, omits_later_changes=_find_later_changes(repository, snapshot, request))
+
+    # A standby needs no such list, because it goes on to apply all later changes.
+    if plan.with_users and not request.standby and not plan.exclusions.revocations:
+        plan.exclusions.revoked_access.CopyFrom(_choose_revoked_access(plan, nodes, earlier))
     return plan
 
 
@@ -139,6 +147,7 @@ def plan_snapshot_restore(
         indexes=request.exclusions.indexes,
         users=request.exclusions.users or staging,
         staging=staging,
+        revocations=request.exclusions.revocations,
     )
     return PlannedRestore(repository, snapshot, point=None, exclusions=exclusions)
 
@@ -153,6 +162,24 @@ def encode_description(manifest: Manifest) -> bytes:
         manifest, packs=[], policies=policies, repositories=[], unrelated_clusters=[], abandoned_snapshots=[]
     )
     return encode_manifest(description)
+
+
+def _choose_revoked_access(
+    plan: PlannedRestore, nodes: Collection[NodeStatus], earlier: RestoreNodeRequest | None
+) -> RevokedAccess:
+    """Return the later revocations. An interrupted restore keeps its own, because all nodes need the same users."""
+    if earlier is None:
+        revoked = find_revoked_access(plan.repository, plan.snapshot, plan.until)
+    else:
+        revoked = copy.deepcopy(earlier.exclusions.revoked_access)
+        revoked.is_current = False
+    for node in nodes:
+        if revoked.users and node.supported_level < _REVOCATION_LEVEL:
+            raise InvalidRequest(
+                detail=f"node {node.node_id} runs version {node.version}, which would restore access that was revoked "
+                "later. Upgrade the node, or add `exclude_revocations=True`"
+            )
+    return revoked
 
 
 def _move_restore_point_to_target(repository: Repository, request: RestoreSnapshotRequest) -> RestoreSnapshotRequest:

@@ -88,10 +88,14 @@ def read_changed_accounts(
     changed_names = {change.name for change in last_changes}
     accounts = [account for account in accounts if account.user.name not in changed_names]
     accounts += (Account.FromString(change.secret) for change in last_changes if change.secret)
-    summary = replace(
-        manifest.user_table,
-        user_count=len(accounts),
-        token_count=_count_tokens(accounts),
-        lost_users=tuple(sorted(change.name for change in last_changes if not (change.secret or change.deleted))),
-    )
-    return sorted(accounts, key=lambda account: account.user.name), replace(manifest, user_table=summary)
+    lost_users = tuple(sorted(change.name for change in last_changes if not (change.secret or change.deleted)))
+    manifest = replace(manifest, user_table=replace(manifest.user_table, lost_users=lost_users))
+    return sorted(accounts, key=lambda account: account.user.name), update_user_counts(manifest, accounts)
+
+
+def update_user_counts(manifest: Manifest, accounts: Collection[Account]) -> Manifest:
+    """Return a manifest whose user table, if it has one, counts these accounts and their tokens."""
+    if manifest.user_table is None:
+        return manifest
+    summary = replace(manifest.user_table, user_count=len(accounts), token_count=_count_tokens(accounts))
+    return replace(manifest, user_table=summary)

@@ -21,9 +21,10 @@ from quiesce.rpc.credentials import AUTHORIZATION, BEARER
 from quiesce.v1.access_pb2 import RIGHT_COORDINATE, RIGHT_PUBLIC, ROLE_ADMIN, ROLE_BACKUP, ROLE_DEVELOPER
 from quiesce.v1.records_pb2 import OpenViewRequest
 from quiesce.v1.users_pb2 import User
+from quiesce_core.schema.accounts import ALL_RIGHTS
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server import access, admission, receiving, server
-from quiesce_core.server.access import ALL_RIGHTS, Authorizer, Caller, get_required_right
+from quiesce_core.server.access import Authorizer, Caller, get_required_right
 from quiesce_core.server.calls import ConnectionCloser
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import (

@@ -82,13 +82,15 @@ def plain(source: ArchivedReplica, tmp_path: Path) -> Archive:
     return archive
 
 
-def restore(repository: Repository, capsys: Capture, target: str = "end") -> tuple[dict[str, Account], Any]:
+def restore(
+    repository: Repository, capsys: Capture, target: str = "end", *extra: str
+) -> tuple[dict[str, Account], Any]:
     """Return the restored accounts, and the warnings. The dry run must announce the same."""
     data = Path(repository.location).parent / "new"
     results = []
     arguments = ["restore", f"--at={target}", f"--repository={repository.location}", f"--data={data}", "--output=json"]
     for options in (["--dry-run"], ["--nodes=1"]):
-        assert run([*arguments, *options]) == 0
+        assert run([*arguments, *extra, *options]) == 0
         results.append(json.loads(capsys.readouterr().out.splitlines()[-1]))
     accounts = read_accounts(data / "node-1")
     assert [result["users"] or 0 for result in results] == [len(accounts)] * 2
@@ -106,13 +108,15 @@ def test_encrypted_copy_restores_the_last_users(source: ArchivedReplica, tmp_pat
     assert restore(second, capsys) == (get_accounts(source), [])
 
 
-def test_earlier_time_gives_the_users_of_that_time(source: ArchivedReplica, capsys: Capture) -> None:
+def test_earlier_time_without_revocations_gives_the_users_of_that_time(
+    source: ArchivedReplica, capsys: Capture
+) -> None:
     change_user(source, "created")
     expected = get_accounts(source)
     time_ms = source.now_ms
     change_user(source, "created", delete=True)
     source.write_file()
-    accounts, [warning] = restore(source.repository, capsys, format_exact_time(time_ms))
+    accounts, [warning] = restore(source.repository, capsys, format_exact_time(time_ms), "--without-revocations")
     assert accounts == expected
     assert f"{format_time(time_ms)}. Later revocations are lost" in warning
 

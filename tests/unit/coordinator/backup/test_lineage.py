@@ -23,7 +23,8 @@ from quiesce_coordinator.upkeep.pruner import (
     remove_expired_snapshot,
 )
 from quiesce_core.repository import open_repository
-from quiesce_core.server.access import CALLER, ROLE_RIGHTS, Caller
+from quiesce_core.schema.accounts import ROLE_RIGHTS
+from quiesce_core.server.access import CALLER, Caller
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import Manifest, ManifestPosition, decode_manifest
 from tests.support.cluster import InProcessCluster

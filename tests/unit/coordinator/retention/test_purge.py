@@ -19,7 +19,8 @@ from quiesce_core.repository import markers, open_repository
 from quiesce_core.repository.removal import list_active_pins, pin_snapshot
 from quiesce_core.repository.repository import list_snapshot_objects
 from quiesce_core.repository.storage import storage
-from quiesce_core.server.access import CALLER, ROLE_RIGHTS, Caller, get_required_right
+from quiesce_core.schema.accounts import ROLE_RIGHTS
+from quiesce_core.server.access import CALLER, Caller, get_required_right
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.parts import make_snapshots_service, new_repository
 from tests.support.coordinator.retention import HOUR, START, Coordinator

@@ -41,12 +41,11 @@ from quiesce.v1.drills_pb2 import RunDrillRequest
 from quiesce.v1.policies_pb2 import CreatePolicyRequest, PolicySpec, UpdatePolicyRequest
 from quiesce.v1.records_pb2 import CombineRequest, GetRequest, WriteRequest
 from quiesce.v1.users_pb2 import LogInRequest, SetPasswordRequest, User
+from quiesce_core.schema.accounts import ALL_RIGHTS, ROLE_RIGHTS
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server import signed_tokens
 from quiesce_core.server.access import (
-    ALL_RIGHTS,
     CALLER,
-    ROLE_RIGHTS,
     Authorizer,
     Caller,
     MethodAccess,

@@ -18,8 +18,9 @@ from quiesce.v1.orientdb_files_pb2 import ImportHeader
 from quiesce.v1.records_pb2 import ScanRequest
 from quiesce.v1.recovery_job_pb2 import RecoverRequest
 from quiesce.v1.users_pb2 import CreateUserRequest, LogInRequest
+from quiesce_core.schema.accounts import ALL_RIGHTS
 from quiesce_core.schema.system import SYSTEM
-from quiesce_core.server.access import ALL_RIGHTS, CALLER, Authorizer, Caller, MethodAccess, authorize_stream_header
+from quiesce_core.server.access import CALLER, Authorizer, Caller, MethodAccess, authorize_stream_header
 from quiesce_core.server.audit.subjects import SECRET_FIELDS, describe_request
 
 

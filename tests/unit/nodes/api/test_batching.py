@@ -34,8 +34,9 @@ from quiesce.v1.records_pb2 import (
     RecordId,
     WriteRequest,
 )
+from quiesce_core.schema.accounts import ROLE_RIGHTS
 from quiesce_core.schema.system import SYSTEM
-from quiesce_core.server.access import CALLER, ROLE_RIGHTS, Authorizer, Caller
+from quiesce_core.server.access import CALLER, Authorizer, Caller
 from quiesce_core.server.calls import Context
 from quiesce_core.server.measurements import ClientTraffic
 from quiesce_core.server.shares import Pool

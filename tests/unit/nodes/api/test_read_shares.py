@@ -15,7 +15,8 @@ from dev.harness.waiting import async_until
 from quiesce.errors import ReadTooCostly
 from quiesce.v1.access_pb2 import ROLE_READER
 from quiesce.v1.records_pb2 import CombineRequest, GetRequest
-from quiesce_core.server.access import CALLER, ROLE_RIGHTS, Caller
+from quiesce_core.schema.accounts import ROLE_RIGHTS
+from quiesce_core.server.access import CALLER, Caller
 from quiesce_core.server.shares import PRINCIPAL, CallerClass, Principal
 from quiesce_node.api import records, views
 from quiesce_node.store import StoreView, keys

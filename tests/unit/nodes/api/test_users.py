@@ -48,17 +48,9 @@ from quiesce.v1.users_pb2 import (
     User,
     WhoAmIRequest,
 )
+from quiesce_core.schema.accounts import ALL_RIGHTS, ROLE_RIGHTS
 from quiesce_core.schema.system import SYSTEM
-from quiesce_core.server.access import (
-    ALL_RIGHTS,
-    CALLER,
-    ROLE_RIGHTS,
-    Authorizer,
-    Caller,
-    MethodAccess,
-    get_required_right,
-    hash_token,
-)
+from quiesce_core.server.access import CALLER, Authorizer, Caller, MethodAccess, get_required_right, hash_token
 from quiesce_core.server.shares import AdmissionController, Principal
 from quiesce_node.api import users
 from quiesce_node.api.databases import filter_visible_databases

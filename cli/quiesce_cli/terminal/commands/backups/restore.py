@@ -183,6 +183,12 @@ class _LocalCluster:
 )
 @click.option("--without-users", is_flag=True, help="Do not restore users, passwords or tokens.")
 @click.option(
+    "--without-revocations",
+    cls=AdvancedOption,
+    is_flag=True,
+    help="Also bring back the tokens, passwords, users and rights that were revoked after the recovery point.",
+)
+@click.option(
     "--staging",
     is_flag=True,
     help="Create a staging copy that does not share users or a certificate authority with the original cluster.",
@@ -222,6 +228,7 @@ def restore_snapshot(
     excluded_databases: tuple[str, ...],
     excluded_indexes: tuple[str, ...],
     without_users: bool,
+    without_revocations: bool,
     staging: bool,
     standby: bool,
     dry_run: bool,
@@ -278,7 +285,9 @@ def restore_snapshot(
         snapshot_id="" if file else source.snapshot,
         source_cluster=source.source_cluster,
         at=source.target,
-        exclusions=RestoreExclusions(databases=excluded_databases, indexes=excluded_indexes, users=without_users),
+        exclusions=RestoreExclusions(
+            databases=excluded_databases, indexes=excluded_indexes, users=without_users, revocations=without_revocations
+        ),
         staging=staging,
         standby=standby,
     )
@@ -495,6 +504,7 @@ def _restore_into_waiting_nodes(
         "exclude_databases": request.exclusions.databases,
         "exclude_indexes": request.exclusions.indexes,
         "exclude_users": request.exclusions.users,
+        "exclude_revocations": request.exclusions.revocations,
         "staging": request.staging,
         "standby": request.standby,
     }
