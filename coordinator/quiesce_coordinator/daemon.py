@@ -328,7 +328,9 @@ class RunningCoordinator:
         drills_pb2_grpc.add_DrillsServicer_to_server(DrillsService(jobs, self._scheduler), server)
         recoveries_pb2_grpc.add_RecoveriesServicer_to_server(RecoveriesService(jobs, self._recoveries), server)
         policies_pb2_grpc.add_PoliciesServicer_to_server(policies, server)
-        retention_pb2_grpc.add_RetentionServicer_to_server(RetentionService(pruner=self._pruner), server)
+        retention_pb2_grpc.add_RetentionServicer_to_server(
+            RetentionService(pruner=self._pruner, policies=context.policies), server
+        )
         snapshots_pb2_grpc.add_SnapshotsServicer_to_server(self._snapshots, server)
         snapshot_records_pb2_grpc.add_SnapshotRecordsServicer_to_server(records, server)
         standby = StandbyService(

@@ -86,7 +86,7 @@ Some requests require an additional right:
 | a recovery from a file | write |
 | a recovery with a condition; a policy or a restore drill with assertions | read |
 | a backup that recreates its repository | protection |
-| reading a snapshot of another cluster | restore, in all databases |
+| restoring a cluster, or reading a snapshot of another cluster | restore, in all databases |
 
 The `backup`, `retention`, `members`, `purge`, `protection` and `audit` rights affect the whole cluster, so they are not
 available to users who are restricted to specific databases.

@@ -17,9 +17,11 @@ from quiesce_coordinator.api.policy_editor import PolicyEdit, PolicyEditor, Save
 from quiesce_coordinator.scheduling.policies import BackupPolicy, RunKind
 from quiesce_coordinator.scheduling.scheduler import Scheduler
 from quiesce_coordinator.scheduling.spec import apply_spec_update, normalize_spec
+from quiesce_coordinator.scheduling.store import PolicyStore
 from quiesce_coordinator.scheduling.weakening import describe_ineffective_rules
 from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkQueue
 from quiesce_coordinator.upkeep.results import UpkeepResults
+from quiesce_coordinator.visibility import is_selection_visible, restrict_policy
 from quiesce_core.server.access import CALLER
 from quiesce_core.server.admission import paginate
 from quiesce_core.server.calls import Context
@@ -193,14 +195,14 @@ class PoliciesService(PoliciesServicer):
         """List the policies in name order, without their event logs."""
         results = await self._queue.load_results()
         stored = await self._policies.load_policies()
-        policies = [self._to_message(replace(policy, events=()), results) for policy in stored]
+        policies = [self._to_message(replace(policy, events=()), results) for policy in stored if _is_visible(policy)]
         page_items, token = paginate(request, policies, lambda policy: policy.spec.name)
         return policies_pb2.ListPoliciesResponse(policies=page_items, next_page_token=token)
 
     async def Get(self, request: policies_pb2.GetPolicyRequest, context: Context) -> policies_pb2.Policy:
         """Return one policy."""
         results = await self._queue.load_results()
-        return self._to_message((await self._policies.find_policy(request.name)).value, results)
+        return self._to_message(await find_visible_policy(self._policies, request.name), results)
 
     async def Delete(
         self,
@@ -219,17 +221,16 @@ class PoliciesService(PoliciesServicer):
     ) -> policies_pb2.ListNextRunsResponse:
         """Return the next scheduled backups of one policy or of all policies, in time order. Skip paused policies."""
         if request.name:
-            entries = [await self._policies.find_policy(request.name)]
+            policies = [await find_visible_policy(self._policies, request.name)]
         else:
-            entries = await self._policies.list_policies()
+            policies = [entry.value for entry in await self._policies.list_policies() if _is_visible(entry.value)]
         count = min(request.count or _DEFAULT_RUNS, MAX_RUNS)
         now_ms = self._clock()
 
         # Merge the schedules lazily with a heap that holds only the next run of each policy. Computing a thousand
         # runs for each of a thousand policies would take minutes.
         upcoming = []
-        for entry in entries:
-            policy = entry.value
+        for policy in policies:
             if not policy.paused:
                 due_ms = policy.compute_backup_due_ms(request.since_ms or now_ms, now_ms)
                 upcoming.append((due_ms, policy.spec.name, policy.get_schedule(RunKind.BACKUP)))
@@ -245,7 +246,20 @@ class PoliciesService(PoliciesServicer):
     def _to_message(self, policy: BackupPolicy, results: UpkeepResults) -> policies_pb2.Policy:
         message = policy_to_message(policy, results, self._clock())
         _hide_assertions(message.spec)
+        restrict_policy(message)
         return message
+
+
+async def find_visible_policy(policies: PolicyStore, name: str) -> BackupPolicy:
+    """Return a policy. Raises UnknownPolicy, also if it covers none of the caller's databases."""
+    policy = (await policies.find_policy(name)).value
+    if not _is_visible(policy):
+        raise UnknownPolicy(policy=name)
+    return policy
+
+
+def _is_visible(policy: BackupPolicy) -> bool:
+    return is_selection_visible(policy.spec.databases)
 
 
 def _hide_assertions(spec: PolicySpec) -> None:

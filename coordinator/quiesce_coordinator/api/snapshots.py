@@ -32,6 +32,7 @@ from quiesce.v1 import node_pb2, retention_pb2, snapshots_pb2, snapshots_pb2_grp
 from quiesce.v1.access_pb2 import RIGHT_COORDINATE, RIGHT_PURGE, RIGHT_READ
 from quiesce.v1.retention_pb2_grpc import RetentionServicer
 from quiesce.v1.snapshots_pb2 import VerifyProgress
+from quiesce_coordinator.api.policies import find_visible_policy
 from quiesce_coordinator.jobs.feed import ProgressFeed
 from quiesce_coordinator.jobs.restore import (
     NewMembers,
@@ -43,10 +44,18 @@ from quiesce_coordinator.jobs.restore import (
 )
 from quiesce_coordinator.repositories.access import RepositoryHandle, require_snapshot_id
 from quiesce_coordinator.scheduling.policies import list_copy_routes
+from quiesce_coordinator.scheduling.store import PolicyStore
 from quiesce_coordinator.upkeep.pruner import Pruner
 from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkPostponed, WorkQueue
 from quiesce_coordinator.upkeep.repository_monitor import RepositoryMonitor
 from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
+from quiesce_coordinator.visibility import (
+    hide_texts,
+    is_selection_visible,
+    is_snapshot_visible,
+    restrict_manifest,
+    restrict_snapshot,
+)
 from quiesce_core.repository import Repository, markers
 from quiesce_core.repository.maintenance.summary import read_snapshot_details
 from quiesce_core.repository.removal import pin_snapshot, read_pin_reasons, remove_for_operator, unpin_snapshot
@@ -120,7 +129,8 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
         summaries = await repository.list_snapshots()
         missing = self._monitor.list_missing(repository.location, {summary.id for summary in summaries})
         matches = [summary for summary in missing + summaries if request.label in ("", summary.label)]
-        page_items, token = paginate(request, matches, lambda summary: summary.id)
+        visible = map(restrict_snapshot, filter(is_snapshot_visible, matches))
+        page_items, token = paginate(request, visible, lambda summary: summary.id)
         return snapshots_pb2.ListSnapshotsResponse(snapshots=page_items, next_page_token=token)
 
     async def Get(self, request: snapshots_pb2.GetSnapshotRequest, context: Context) -> snapshots_pb2.SnapshotDetails:
@@ -135,7 +145,11 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
         details = await repository.run(
             lambda opened: read_snapshot_details(opened, snapshot_id, cluster, at, with_window=request.with_window)
         )
-        details.manifest = _hide_policy_settings(details.manifest)
+        if not is_snapshot_visible(details.summary):
+            raise UnknownSnapshot(snapshot_id=snapshot_id, repository=repository.location)
+        details.summary.CopyFrom(restrict_snapshot(details.summary))
+        hide_texts(details.point, "warnings")
+        details.manifest = _redact_manifest(details.manifest)
         return details
 
     async def Verify(
@@ -207,7 +221,7 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
                 progresses = restore_waiting_nodes(nodes, node_request, restore.survey, idle_s=self._idle_s)
                 async with contextlib.aclosing(progresses):
                     async for progress in progresses:
-                        progress.point_manifest = _hide_policy_settings(progress.point_manifest)
+                        progress.point_manifest = _redact_manifest(progress.point_manifest)
                         yield progress
             finally:
                 self.running_restores -= 1
@@ -294,6 +308,8 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
         repository = self._repositories.get(request.repository)
         now_ms = self._clock()
         manifest = await repository.find_manifest(require_snapshot_id(request.snapshot_id))
+        if not (manifest.complete or is_selection_visible([database.name for database in manifest.databases])):
+            raise UnknownSnapshot(snapshot_id=request.snapshot_id, repository=repository.location)
 
         decision: retention_pb2.RetentionDecision | None = None
         if manifest.policy:
@@ -322,6 +338,7 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
             decision = retention_pb2.RetentionDecision(
                 snapshot_id=manifest.snapshot_id, at_ms=manifest.log_position.time_ms, keep=True, reasons=causes
             )
+        hide_texts(decision, "reasons")
         return snapshots_pb2.SnapshotExplanation(decision=decision, policy=manifest.policy)
 
     async def Delete(
@@ -472,14 +489,18 @@ def _build_other_snapshots_message(manifests: Sequence[Manifest]) -> snapshots_p
 class RetentionService(RetentionServicer):
     """Implements `Retention` of retention.proto."""
 
-    def __init__(self, *, pruner: Pruner) -> None:
+    def __init__(self, *, pruner: Pruner, policies: PolicyStore) -> None:
         self._pruner = pruner
+        self._policies = policies
 
     async def Plan(
         self, request: retention_pb2.PlanRetentionRequest, context: Context
     ) -> retention_pb2.PlanRetentionResponse:
         """Return which snapshots a policy's retention rules would keep or remove."""
+        await find_visible_policy(self._policies, request.policy)
         decisions = await self._pruner.plan_retention(request.policy, after_next_run=request.after_next_run)
+        for decision in decisions:
+            hide_texts(decision, "reasons")
         page_items, token = paginate(
             request, decisions, lambda decision: f"{decision.repository}/{decision.snapshot_id}"
         )
@@ -508,15 +529,16 @@ class RetentionService(RetentionServicer):
         yield result.to_message()
 
 
-def _hide_policy_settings(encoded_manifest: bytes) -> bytes:
+def _redact_manifest(encoded_manifest: bytes) -> bytes:
     """Redact the policy settings in a manifest, unless the caller can read all databases.
 
-    The settings include assertions, which can contain record values from any database.
+    The settings include assertions, which can contain record values from any database. A restricted caller does not
+    get the other databases either.
     """
     caller = CALLER.get()
     if not encoded_manifest or caller is None or (RIGHT_READ in caller.rights and not caller.databases):
         return encoded_manifest
-    manifest = decode_manifest(encoded_manifest)
+    manifest = restrict_manifest(decode_manifest(encoded_manifest))
     policies = manifest.policies
     if policies:
         policies = [PolicyDocument(policy.name, "{}") for policy in policies]

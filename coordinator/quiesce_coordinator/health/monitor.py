@@ -47,6 +47,7 @@ from quiesce_coordinator.scheduling.policies import find_continuous_policy, list
 from quiesce_coordinator.upkeep.archive_state import ArchiveStateStore
 from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkQueue
 from quiesce_coordinator.upkeep.repository_monitor import RepositoryMonitor
+from quiesce_coordinator.visibility import hide_texts, restrict_conditions
 from quiesce_core.base.paths import is_bucket_address, parse_repository_address
 from quiesce_core.schema.system import STAGING, SYSTEM
 from quiesce_core.server.admission import get_max_response_bytes
@@ -201,7 +202,10 @@ class HealthMonitor(ConditionsServicer):
                     await self.refresh()
                 else:
                     await self.refreshed.wait()
-        report = build_report(self.state, self.conditions, leads=self._leadership.is_leader)
+        conditions = restrict_conditions(self.conditions, (policy.spec for policy in self.state.policies or ()))
+        report = build_report(self.state, conditions, leads=self._leadership.is_leader)
+        for standby in report.standbys:
+            hide_texts(standby, "error")
         # Keep at least one condition, because an empty list would mean that the cluster is healthy.
         while len(report.conditions) > 1 and report.ByteSize() > get_max_response_bytes(request):
             del report.conditions[len(report.conditions) // 2 :]

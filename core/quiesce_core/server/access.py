@@ -80,6 +80,7 @@ from quiesce.v1.drills_pb2 import RunDrillRequest
 from quiesce.v1.policies_pb2 import ApplyPoliciesRequest, CreatePolicyRequest, UpdatePolicyRequest
 from quiesce.v1.records_pb2 import CombineRequest
 from quiesce.v1.recovery_job_pb2 import RecoverRequest
+from quiesce.v1.snapshots_pb2 import RestoreSnapshotRequest
 from quiesce.v1.users_pb2 import DatabaseGrant, User
 from quiesce_core.base.waiting import run_periodically
 from quiesce_core.schema.accounts import ALL_RIGHTS, ROLE_RIGHTS, Rights, combine_rights
@@ -128,6 +129,8 @@ _TOKEN_CACHE_SIZE = 1_000
 REAUTHORIZE_INTERVAL_S = 5.0
 # The event name of audit lines in the daemon's log. Only authorized callers can trigger them.
 AUDIT_EVENT = "audit"
+# Replaces a text that may name any database.
+HIDDEN_FROM_RESTRICTED = "(hidden: requires access to all databases)"
 
 
 @dataclass(frozen=True)
@@ -210,6 +213,11 @@ class Caller:
         self.require_right(required_right)
         if isinstance(request, CreateBackupRequest) and request.create_repository:
             self.require_right(RIGHT_PROTECTION)
+        if isinstance(request, RestoreSnapshotRequest) and self.databases:
+            raise NotAllowed(user=self.name, right=f"`{format_right(required_right)}` in all databases")
+        # The errors of a preview would reveal which policies and databases exist.
+        if isinstance(request, CreateBackupRequest) and self.databases and (request.policy or request.databases):
+            self.require_right(RIGHT_BACKUP)
         # The result of a restore drill's assertion reveals record content.
         for assertion in _list_assertions(request):
             self.authorize_request(assertion, RIGHT_READ)
@@ -339,6 +347,12 @@ def has_right(required_right: Right.ValueType) -> bool:
 def select_closed(security: SecurityClasses) -> SecurityClasses:
     """Return a database's security classes if they are closed to the current caller, or else NOTHING_CLOSED."""
     return security if security and not has_right(RIGHT_SECURITY) else NOTHING_CLOSED
+
+
+def get_caller_databases() -> frozenset[str]:
+    """Return the names of the databases to which the current caller is restricted. An empty set allows all."""
+    caller = CALLER.get()
+    return frozenset() if caller is None else caller.databases
 
 
 def get_caller_grant(database: str) -> DatabaseGrant | None:

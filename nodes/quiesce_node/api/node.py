@@ -26,7 +26,7 @@ from quiesce_core.base.waiting import retry
 from quiesce_core.daemon.metrics import build_gauge, build_unlabeled_gauge
 from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.repository.storage.sas_token import read_sas_expiry_ms
-from quiesce_core.server.access import has_right
+from quiesce_core.server.access import HIDDEN_FROM_RESTRICTED, get_caller_databases, has_right
 from quiesce_core.server.calls import Context, get_remaining_timeout_s
 from quiesce_core.server.measurements import ClientTraffic
 from quiesce_core.server.tls import read_certificate_expiry
@@ -86,6 +86,8 @@ class NodeService(
         status = self.get_status()
         if status.restored_by.exclusions.HasField("revoked_access") and not has_right(RIGHT_COORDINATE):
             status.restored_by.exclusions.ClearField("revoked_access")
+        if get_caller_databases():
+            _hide_other_databases(status)
         return status
 
     def get_status(self) -> node_pb2.NodeStatus:
@@ -500,3 +502,14 @@ def build_node_metrics(status: NodeStatus) -> list[Metric]:
             ),
         ]
     return [*metrics]
+
+
+def _hide_other_databases(status: NodeStatus) -> None:
+    """Remove the parts of a status that can name any database, in place."""
+    if status.HasField("restored_by"):
+        del status.restored_by.exclusions.databases[:]
+        del status.restored_by.exclusions.indexes[:]
+    if status.scrub.damage:
+        status.scrub.damage = HIDDEN_FROM_RESTRICTED
+    for repair in status.repair.repairs:
+        repair.cause = HIDDEN_FROM_RESTRICTED

@@ -71,6 +71,7 @@ class User:
             Secret.SCHEMA: {"reader", "writer", "developer", "admin", "auditor"},
             Secret.RECORD: {"reader", "writer", "developer", "admin"},
             Secret.PASSWORD: {"admin"},
+            Secret.NAME: {*self.roles},
         }
         return self.customer in (None, customer) and not allowed_roles[secret].isdisjoint(self.roles)
 
@@ -105,6 +106,18 @@ class SharedCluster:
         self._log_start = self._read_log_end()
         self._add_users(customer=None)
         self._import("other")
+        self._add_named_database()
+
+    def _add_named_database(self) -> None:
+        """Give customer 0 a database whose name is a marker, and let policies, jobs, a pin and a condition name it."""
+        name = format_marker(Secret.NAME, 0)
+        policies = self._coordinator.policies
+        self._client.create_database(name)
+        policies.create(name, every=86_400, databases=[name])
+        job = self._coordinator.backups.create(policy=name).wait()
+        self._coordinator.snapshots.pin(job.snapshot_id, f"for {name}")
+        self._policy_snapshot_id = job.snapshot_id
+        self._policy_job_ids = [job.id]
 
     def _read_log_end(self) -> WatchToken:
         [message] = self._client.raw.scan_packed("first")
@@ -142,13 +155,17 @@ class SharedCluster:
         assert self.owner is not None
         shop = self._client.database("shop")
         shop.command("UPDATE V SET copy = tag")
-        self._snapshots[self._coordinator.backups.create().wait().snapshot_id] = self.owner
+        snapshot_id = self._coordinator.backups.create().wait().snapshot_id
+        self._snapshots[snapshot_id] = self.owner
+        self._coordinator.snapshots.pin(snapshot_id, f"for {format_marker(Secret.NAME, 0)}")
         shop.command("UPDATE V REMOVE copy")
 
     def create(self) -> None:
         self.steps.append("create")
         self.owner = self._import("shop")
         self._add_users(self.owner)
+        if not self._snapshots:
+            self._coordinator.policies.create("both", every=86_400, databases=["shop", format_marker(Secret.NAME, 0)])
         self.back_up()
 
     def drop(self) -> None:
@@ -176,11 +193,19 @@ class SharedCluster:
         self._job_ids.append(job.wait().id)
 
     def build_target(self) -> Target:
-        return Target(list(self._snapshots), self._job_ids, self._log_start)
+        policy = format_marker(Secret.NAME, 0)
+        return Target(
+            list(self._snapshots),
+            self._job_ids,
+            self._log_start,
+            policy,
+            self._policy_snapshot_id,
+            self._policy_job_ids,
+        )
 
     def list_names(self) -> list[str]:
         names = {database.name for database in self._client.raw.list_databases()}
-        return ["shop", *sorted(names - {"first", "shop"})]
+        return ["shop", *sorted(names - {"first", "shop", format_marker(Secret.NAME, 0)})]
 
     def read_log_index(self) -> int:
         return self._read_log_end().position.index
@@ -227,7 +252,10 @@ class Prober:
                     break
         except grpc.RpcError:
             assert call.code() not in INCONCLUSIVE, f"{method.full_name}, {user.roles}: {call.details()}"
-            yield repr((call.details(), call.trailing_metadata())).encode()
+            error = repr((call.details(), call.trailing_metadata())).encode()
+            # An error may repeat the name of the policy in the request.
+            policy = self._target.policy.encode()
+            yield error.replace(policy, b"") if policy in payload else error
         finally:
             call.cancel()
 
@@ -251,7 +279,7 @@ class Prober:
             return set()
         if user.roles not in (ADMIN, STRONGEST) or (probe.is_only_for_administrators and user.roles != ADMIN):
             return set()
-        return set(filter(user.may_see, ((secret, owner) for secret in probe.shows)))
+        return set(filter(user.may_see, ((secret, 0 if secret is Secret.NAME else owner) for secret in probe.shows)))
 
 
 def build_request(method: MethodDescriptor, fields: Fields, database: str) -> Message:

@@ -31,6 +31,8 @@ class Secret(StrEnum):
     SCHEMA = "schema"
     RECORD = "record"
     PASSWORD = "password"
+    # The name of a database, and of its policy.
+    NAME = "name"
 
 
 RECORDS = frozenset({Secret.RECORD, Secret.PASSWORD})
@@ -44,6 +46,10 @@ class Target:
     snapshot_ids: Sequence[str]
     job_ids: Sequence[str]
     log_start: WatchToken
+    # A policy of another customer, and the snapshot and the jobs that it has made.
+    policy: str
+    policy_snapshot_id: str
+    policy_job_ids: Sequence[str]
 
 
 @dataclass(frozen=True)
@@ -71,7 +77,11 @@ def _ask(*variants: Fields) -> Callable[[Target], Iterable[Fields]]:
 
 
 def _ask_jobs(target: Target) -> Iterable[Fields]:
-    return ({"job_id": job_id} for job_id in target.job_ids)
+    return ({"job_id": job_id} for job_id in (*target.job_ids, *target.policy_job_ids))
+
+
+def _ask_all_snapshots(target: Target) -> Iterable[Fields]:
+    return ({"snapshot_id": id_} for id_ in (*target.snapshot_ids, target.policy_snapshot_id))
 
 
 def _preview_recoveries(target: Target) -> Iterable[Fields]:
@@ -98,16 +108,21 @@ _SCHEMA = frozenset({Secret.SCHEMA})
 # The condition of a recovery quotes a password.
 _JOB = frozenset({Secret.PASSWORD})
 _NOTHING = frozenset[Secret]()
+_NAME = frozenset({Secret.NAME})
 
 PROBES = {
     "Changes/Watch": Probe(lambda target: [{"after": target.log_start}]),
+    "Conditions/GetHealth": Probe(_ask({"refresh": True}), _NAME),
     "Databases/AlterSchema": Probe(_ask(_index_as_number("Note", "tag"), _index_as_number("V", "password"))),
     "Databases/Get": Probe(_ask({}), _SCHEMA),
     "Databases/List": Probe(_ask({"all": True}), _SCHEMA),
-    "Jobs/Get": Probe(_ask_jobs, _JOB),
-    "Jobs/List": Probe(_ask({}), _JOB),
+    "Jobs/Get": Probe(_ask_jobs, _JOB | _NAME),
+    "Jobs/List": Probe(_ask({}), _JOB | _NAME),
     "Jobs/Watch": Probe(_ask_jobs, _NOTHING),
     "OrientDbFiles/Export": Probe(_ask({"plain": True}), is_slow=True),
+    "Policies/Get": Probe(lambda target: [{"name": "both"}, {"name": target.policy}], _NAME),
+    "Policies/List": Probe(_ask({}), _NAME),
+    "Policies/ListNextRuns": Probe(_ask({}), _NAME),
     "Query/Command": Probe(_ask(*({"statement": f"LET rows = {query}; RETURN $rows"} for query in _QUERIES))),
     "Query/Select": Probe(_ask(*({"statement": query} for query in _QUERIES))),
     "Records/Combine": Probe(
@@ -125,12 +140,16 @@ PROBES = {
     ),
     "Recoveries/Run": Probe(_preview_recoveries, is_slow=True),
     "RestorePoints/Wait": Probe(_ask({}), _NOTHING, is_slow=True),
+    "Retention/Plan": Probe(lambda target: [{"policy": "both"}, {"policy": target.policy}], _NAME),
     "SnapshotRecords/Get": Probe(_ask_snapshots(*_GETS)),
     "SnapshotRecords/GetHistory": Probe(_ask({}, *({"record": _name_record(id_)} for id_ in _CLUSTERS)), is_slow=True),
     "SnapshotRecords/ListPages": Probe(_ask_snapshots({}), _NOTHING),
     "SnapshotRecords/Open": Probe(_ask_snapshots({}), _SCHEMA),
     "SnapshotRecords/ReadPages": Probe(_ask_snapshots(*({"pages": [{"cluster": id_}]} for id_ in _CLUSTERS))),
     "SnapshotRecords/ReadSegments": Probe(_ask_snapshots({}), is_only_for_administrators=True),
+    "Snapshots/Explain": Probe(_ask_all_snapshots, _NAME),
+    "Snapshots/Get": Probe(_ask_all_snapshots, _NAME),
+    "Snapshots/List": Probe(_ask({}), _NAME),
 }
 
 # These methods would change the cluster, and return no stored records. Only users without their right call them.

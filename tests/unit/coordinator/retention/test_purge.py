@@ -40,7 +40,7 @@ async def call(coordinator: Coordinator, caller: Caller, method: str, request: A
     service, name = method.split("/")
     services = {
         "Snapshots": make_snapshots_service(coordinator.keeper, coordinator.repository, lambda: coordinator.time_ms),
-        "Retention": RetentionService(pruner=coordinator.keeper),
+        "Retention": RetentionService(pruner=coordinator.keeper, policies=coordinator.policies),
     }
     token = CALLER.set(caller)
     try:

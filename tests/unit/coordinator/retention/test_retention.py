@@ -44,7 +44,9 @@ from tests.support.coordinator.specs import make_rules, make_spec
 async def running(tmp_path: Path) -> AsyncIterator[tuple[Coordinator, AsyncRetention]]:
     coordinator = Coordinator(InProcessCluster(), new_repository(tmp_path))
     server = MemoryServer()
-    retention_pb2_grpc.add_RetentionServicer_to_server(RetentionService(pruner=coordinator.keeper), server.grpc)
+    retention_pb2_grpc.add_RetentionServicer_to_server(
+        RetentionService(pruner=coordinator.keeper, policies=coordinator.policies), server.grpc
+    )
     service = make_snapshots_service(coordinator.keeper, coordinator.repository, lambda: coordinator.time_ms)
     snapshots_pb2_grpc.add_SnapshotsServicer_to_server(service, server.grpc)
     async with AsyncCoordinator(server.address) as client:
