@@ -15,7 +15,7 @@ from quiesce.client import AsyncClient
 from quiesce.durations import NODE_STATUS_TIMEOUT_S, QUICK_TIMEOUT_S, SLOW_POLL_S
 from quiesce.errors import CoordinatorNotLeader, QuiesceError, WrongCluster
 from quiesce.tasks import ask_all
-from quiesce.v1.node_pb2 import NodeStatus
+from quiesce.v1.node_pb2 import MemberList, NodeStatus
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.lineage import Lineage
 
@@ -23,7 +23,10 @@ log = structlog.get_logger()
 
 
 async def watch_cluster_members(
-    client: DaemonClient, addresses: Sequence[str], is_restoring: Callable[[], bool]
+    client: DaemonClient,
+    addresses: Sequence[str],
+    is_restoring: Callable[[], bool],
+    on_members: Callable[[MemberList], None],
 ) -> None:
     """Wait until this cluster is replaced by one that was restored or salvaged from it, so the caller can restart.
 
@@ -39,7 +42,9 @@ async def watch_cluster_members(
     while True:
         with contextlib.suppress(QuiesceError, TimeoutError):
             async with asyncio.timeout(NODE_STATUS_TIMEOUT_S):
-                member_addresses = {member.address for member in (await client.admin.list_recent_members()).members}
+                member_list = await client.admin.list_recent_members()
+            member_addresses = {member.address for member in member_list.members}
+            on_members(member_list)
             # This is not `run_periodically`, because it ends when the cluster was replaced.
             await asyncio.sleep(SLOW_POLL_S)
             continue

@@ -17,7 +17,7 @@ import inspect
 import secrets
 import time
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, aclosing, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, cast
@@ -30,6 +30,7 @@ from google.protobuf.message import Message
 
 from quiesce.caching import cached_attribute
 from quiesce.errors import (
+    CertificateRejected,
     CoordinatorNotLeader,
     JobTakenOver,
     NoLeader,
@@ -90,6 +91,7 @@ from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.audit.subjects import describe_request
 from quiesce_core.server.audit.trail import AuditTrail
 from quiesce_core.server.calls import Context, format_source
+from quiesce_core.server.daemon_certificate import parse_node_name
 from quiesce_core.server.shares import CallerClass, Principal
 
 # Returns a context manager that wraps the check of an unknown token, to limit the cost of such checks.
@@ -124,6 +126,8 @@ _UNPRIVILEGED_RIGHTS = {RIGHT_PUBLIC, RIGHT_CONNECT, RIGHT_READ, RIGHT_WRITE}
 _REPAIR_RIGHTS = {RIGHT_CONNECT, RIGHT_MONITOR, RIGHT_MEMBERS}
 # The requests in these files read the past, where their handlers check the database's id.
 _PAST_DATA_FILES = (snapshot_records_pb2.DESCRIPTOR, history_pb2.DESCRIPTOR)
+# A removed node may still call these methods, from which it learns that it was removed, or that it has a successor.
+_METHODS_FOR_RETIRED_NODES = {f"/quiesce.v1.Node/{name}" for name in ("GetStatus", "ListMembers", "WatchDrain")}
 _TOKEN_CACHE_SIZE = 1_000
 # How often to recheck the rights of callers with open streams.
 REAUTHORIZE_INTERVAL_S = 5.0
@@ -454,6 +458,8 @@ class Authorizer:
         self.users: UserDirectory | None = None
         # Builds the error that users get until `users` is set.
         self.build_not_ready_error: Callable[[], QuiesceError] = NoLeader
+        # Returns the removed nodes whose certificates are refused.
+        self.get_retired_node_ids: Callable[[], Collection[int]] = frozenset
         self._token_cache: dict[str, _VerifiedToken] = {}
         self.streams: set[UserStream] = set()
 
@@ -496,6 +502,14 @@ class Authorizer:
             if self.users is None:
                 raise self.build_not_ready_error()
             return await self.users.authenticate(token, confirmed)
+
+    def refuse_retired_node(self, daemon: Caller) -> None:
+        """Raise CertificateRejected if a daemon has signed with the key of a removed node that has no successor."""
+        retired_ids = self.get_retired_node_ids()
+        if retired_ids and (node_id := parse_node_name(daemon.name)) in retired_ids:
+            raise CertificateRejected(
+                detail=f"it belongs to node {node_id}, which was removed. Use the certificate of another daemon"
+            )
 
     def _authenticate_daemon(self, token: str) -> Caller:
         cached = self._token_cache.get(token)
@@ -676,6 +690,8 @@ class MethodAccess:
                 token, context, limit, confirmed=self.needs_confirmed_token
             )
             caller.require_right(self.required_right)
+            if RIGHT_COORDINATE in caller.rights and self._method not in _METHODS_FOR_RETIRED_NODES:
+                self._authorizer.refuse_retired_node(caller)
         except (NotAuthenticated, NotAllowed) as error:
             with self.record_refusal(context, error) as entry:
                 is_audited = self._audit_rule == AUDIT_RULE_EACH_CALL

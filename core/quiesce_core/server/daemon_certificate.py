@@ -9,11 +9,14 @@ so far, the previous versions stay in use. They also stay in use if they pass th
 """
 
 import os
+import re
 import ssl
 import time
+from collections.abc import Collection, Iterable
 from pathlib import Path
 from typing import NamedTuple
 
+from quiesce.addresses import is_same_or_successor
 from quiesce.caching import cache_once
 from quiesce.contexts import ClusterContext, find_context_by_address
 from quiesce.errors import FileUnusable
@@ -26,6 +29,7 @@ from quiesce.rpc.credentials import (
     is_insecure_by_default,
     should_verify_host,
 )
+from quiesce.v1.node_pb2 import NodeReplacement
 from quiesce_core.server.key_pair import KeyPair, read_key_pair
 
 # The files in a daemon's certificate directory, named as in Kubernetes' cert-manager.
@@ -37,6 +41,8 @@ CERTIFICATES_VARIABLE = "QUIESCE_CERTIFICATES"
 ON_BEHALF_OF_VARIABLE = "QUIESCE_ON_BEHALF_OF"
 # Set for a child process whose calls must not use OrientDB's security classes.
 CLOSES_SECURITY_VARIABLE = "QUIESCE_CLOSES_SECURITY"
+# The common name of a certificate that `quiesce certs issue` creates for a node.
+_NODE_NAME = re.compile(r"node-(\d{1,19})")
 # A signed token is valid for ten minutes.
 TOKEN_REFRESH_S = 300
 _PROTOCOLS: tuple[int, ...] = (ssl.PROTOCOL_TLS_CLIENT, ssl.PROTOCOL_TLS_SERVER)
@@ -235,3 +241,19 @@ def _find_tls_context(addresses: str, context_name: str) -> ClusterContext | Non
     _, context = named_context
     # A public or company-wide CA also vouches for unrelated servers, which must not get a daemon's token.
     return context if context.uses_tls and context.has_hosts(addresses) else None
+
+
+def parse_node_name(common_name: str) -> int | None:
+    """Return the id of the node that a certificate belongs to, or None if its name is valid for any daemon."""
+    match = _NODE_NAME.fullmatch(common_name)
+    return None if match is None else int(match[1])
+
+
+def list_retired_node_ids(
+    member_ids: Iterable[int], removed_ids: Collection[int], replacements: Iterable[NodeReplacement]
+) -> frozenset[int]:
+    """Return the removed nodes whose certificates are refused, because no present or future successor uses them."""
+    active_ids = {*member_ids, *(replacement.successor_id for replacement in replacements)}.difference(removed_ids)
+    return frozenset(
+        node_id for node_id in removed_ids if not any(is_same_or_successor(other, node_id) for other in active_ids)
+    )

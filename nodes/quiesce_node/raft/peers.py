@@ -33,6 +33,7 @@ from quiesce.internal.v1.peer_pb2 import (
 from quiesce.tasks import cancel_tasks
 from quiesce.v1.node_pb2 import StateTransferStatus
 from quiesce_core.base.waiting import Notifier, subscribe
+from quiesce_core.server.daemon_certificate import list_retired_node_ids
 from quiesce_node.raft.checkpoint_receiver import CheckpointReceiver
 from quiesce_node.raft.node import PeerMessages, RaftThread
 from quiesce_node.raft.options import ConsensusOptions
@@ -134,6 +135,8 @@ class Peers:
         self._query_task: asyncio.Task[None] | None = None
         # Ids of removed members. They are never used again.
         self.removed: frozenset[int] = frozenset()
+        # Those of them whose certificates are refused.
+        self.retired: frozenset[int] = frozenset()
         # The voting members. All members count as voters until a membership is known.
         self.voters: frozenset[int] = frozenset(members)
 
@@ -198,6 +201,7 @@ class Peers:
         previously_removed = self.removed
         self._members = {node.node_id: node.address for node in membership.nodes}
         self.removed = frozenset(membership.removed)
+        self.retired = list_retired_node_ids(self._members, self.removed, membership.replacements)
         self.voters = frozenset(node.node_id for node in membership.nodes if not node.learner)
         if self._members != previous_members:
             _log.info("members changed", members=self._members, removed=sorted(self.removed))
@@ -451,14 +455,14 @@ class PeerService:
         max_bytes = 2 * self._options.peer_inbox_bytes
         sender = caller.from_node_id
         address = caller.from_address
-        self._check_caller(caller)
+        self._check_caller(call)
         self._peers.callers[sender] = caller
         self._peers.changed.notify()
         try:
             while True:
                 batch = await call.read_request(RaftBatch)
                 # The sender may have been removed since its last message.
-                self._check_caller(caller)
+                self._check_caller(call)
                 disk_state = DiskState._make(_get_disk_fields(batch))
                 self._peers.record_contact(sender, address, batch.clock_ms, disk_state)
                 if batch.HasField("replica"):
@@ -478,11 +482,11 @@ class PeerService:
 
     async def _receive_appends(self, call: IncomingCall) -> None:
         """Queue the messages of an append connection for the Raft thread, until the peer closes it (EOFError)."""
-        self._check_caller(call.caller)
+        self._check_caller(call)
         while True:
             messages = list((await call.read_request(RaftBatch)).messages)
             # The sender may have been removed since its last message.
-            self._check_caller(call.caller)
+            self._check_caller(call)
             event = PeerMessages(call.caller.from_node_id, messages, sum(map(len, messages)))
             await self._queue_messages(event, self._options.peer_inbox_bytes)
 
@@ -496,12 +500,12 @@ class PeerService:
 
     async def _receive_offer(self, call: IncomingCall) -> ReceivedState:
         """Return the parts of the offered checkpoint that this node has already received."""
-        self._check_caller(call.caller)
+        self._check_caller(call)
         return await self.checkpoints.accept_offer(call.caller.from_node_id, await call.read_request(StateOffer))
 
     async def _receive_checkpoint(self, call: IncomingCall) -> StateInstalled:
         """Receive a checkpoint, and respond once it is installed."""
-        self._check_caller(call.caller)
+        self._check_caller(call)
         return await self.checkpoints.receive(call.caller.from_node_id, call.read_requests(StateChunk))
 
     async def _handle_bootstrap_request(self, call: IncomingCall) -> MeetResponse:
@@ -516,11 +520,12 @@ class PeerService:
 
     async def _handle_acknowledged_query(self, call: IncomingCall) -> GetAcknowledgedResponse:
         """Return which entries the calling node has acknowledged to this leader."""
-        self._check_caller(call.caller)
+        self._check_caller(call)
         await call.read_request(GetAcknowledgedRequest)
         return self._describe_acknowledged(call.caller.from_node_id)
 
-    def _check_caller(self, caller: PeerHello) -> None:
+    def _check_caller(self, call: IncomingCall) -> None:
+        caller = call.caller
         sender = caller.from_node_id
         if caller.cluster_id != self._cluster_id:
             raise WrongCluster(actual=self._cluster_id, expected=caller.cluster_id)
@@ -529,3 +534,6 @@ class PeerService:
         # Unknown senders are accepted: this node may not have applied their addition yet.
         if sender in self._peers.removed:
             raise NodeRemoved(node_id=sender, cluster_id=caller.cluster_id)
+        # Otherwise, the key of a removed node could still send messages under the id of a successor.
+        if (owner_id := call.certificate_owner_id) in self._peers.retired:
+            raise call.build_refusal_error(f"the certificate belongs to node {owner_id}, which was removed")

@@ -6,7 +6,6 @@ Each connection carries one call: a hello message that identifies the caller, a 
 
 import asyncio
 import os
-import re
 import socket
 import ssl
 import struct
@@ -47,7 +46,7 @@ from quiesce.tasks import cancel_tasks
 from quiesce.text import clock_ms
 from quiesce_core.base.waiting import retry, run_periodically
 from quiesce_core.daemon.host_names import resolve_host
-from quiesce_core.server.daemon_certificate import CERTIFICATE, get_process_certificate
+from quiesce_core.server.daemon_certificate import CERTIFICATE, get_process_certificate, parse_node_name
 from quiesce_core.server.server import open_listening_socket
 from quiesce_core.server.shares import AdmissionController, CallerClass, Principal, Slot
 from quiesce_core.server.tls import (
@@ -60,8 +59,6 @@ from quiesce_core.server.tls import (
 _log = structlog.get_logger(__name__)
 # The first bytes on every connection. The last byte is the protocol version.
 MAGIC = b"quiesce\x03"
-# The common name of a certificate that `quiesce certs issue` creates for a node.
-_NODE_NAME = re.compile(r"node-(\d{1,19})")
 # The frame header: payload size and frame kind.
 _HEADER = struct.Struct(">IB")
 _READ_BYTES = 256 << 10
@@ -398,8 +395,8 @@ def check_own_certificate(node_id: int) -> None:
 
 
 def _check_certificate_name(common_name: str, node_id: int) -> None:
-    match = _NODE_NAME.fullmatch(common_name)
-    if match is not None and not is_same_or_successor(node_id, int(match[1])):
+    owner_id = parse_node_name(common_name)
+    if owner_id is not None and not is_same_or_successor(node_id, owner_id):
         raise WrongCertificate(node_id=node_id, name=common_name)
 
 
@@ -418,6 +415,8 @@ class IncomingCall:
         self._large_frame_slots = large_frame_slots
         # The caller's identity. Set by `read_hello`.
         self.caller = PeerHello()
+        # The node that the caller's certificate was issued for, if any. Set by `check_caller_certificate`.
+        self.certificate_owner_id: int | None = None
 
     async def read_hello(self) -> None:
         """Read the first message. Raises EOFError, TimeoutError, InvalidRequest or DecodeError."""
@@ -442,7 +441,9 @@ class IncomingCall:
             # A company CA may issue certificates for many purposes. The caller logs this error, hence "this node".
             raise self.build_refusal_error(f"this node's certificate is missing the DNS name `{tls.DNS_NAME}`")
         names = {name: value for part in certificate.get("subject", ()) for name, value in part}
-        _check_certificate_name(names.get("commonName", ""), self.caller.from_node_id)
+        common_name = names.get("commonName", "")
+        _check_certificate_name(common_name, self.caller.from_node_id)
+        self.certificate_owner_id = parse_node_name(common_name)
 
     def check_receiver(self, node_id: int) -> None:
         """Refuse a call that is meant for another node, so that the caller tries another address. Raises WrongNode."""

@@ -15,7 +15,15 @@ from google.protobuf.message import Message
 
 from dev.harness.protocol import list_methods
 from dev.harness.waiting import async_until
-from quiesce.errors import LogInFailed, NoLeader, NotAllowed, NotAuthenticated, OutcomeUnknown, QuiesceError
+from quiesce.errors import (
+    CertificateRejected,
+    LogInFailed,
+    NoLeader,
+    NotAllowed,
+    NotAuthenticated,
+    OutcomeUnknown,
+    QuiesceError,
+)
 from quiesce.limits import STREAM_GRACE_S
 from quiesce.rpc.credentials import AUTHORIZATION, BEARER
 from quiesce.v1.access_pb2 import (
@@ -38,6 +46,7 @@ from quiesce.v1.audit_pb2 import AUDIT_CHAIN_ACCESS, AUDIT_CHAIN_CALLS
 from quiesce.v1.databases_pb2 import DropDatabaseRequest, PublishDatabaseRequest
 from quiesce.v1.drill_job_pb2 import Assertion
 from quiesce.v1.drills_pb2 import RunDrillRequest
+from quiesce.v1.node_pb2 import NodeReplacement
 from quiesce.v1.policies_pb2 import CreatePolicyRequest, PolicySpec, UpdatePolicyRequest
 from quiesce.v1.records_pb2 import CombineRequest, GetRequest, WriteRequest
 from quiesce.v1.users_pb2 import LogInRequest, SetPasswordRequest, User
@@ -54,7 +63,7 @@ from quiesce_core.server.access import (
     require_right,
 )
 from quiesce_core.server.certificates import create_authority, issue_certificate
-from quiesce_core.server.daemon_certificate import ON_BEHALF_OF_VARIABLE, DaemonCertificate
+from quiesce_core.server.daemon_certificate import ON_BEHALF_OF_VARIABLE, DaemonCertificate, list_retired_node_ids
 from tests.support.core.user_directory import FakeUserDirectory
 from tests.support.virtual_time import in_virtual_time
 
@@ -326,3 +335,34 @@ def test_restore_right_skips_token_confirmation_only_for_restores() -> None:
         if get_required_right(method) == RIGHT_RESTORE and not MethodAccess(None, method).needs_confirmed_token
     }
     assert unconfirmed == {"/quiesce.v1.Snapshots/PlanRestore", "/quiesce.v1.Snapshots/Restore"}
+
+
+@pytest.mark.parametrize(
+    ("member_ids", "removed_ids", "successor_ids", "retired_ids"),
+    [
+        ([1], [2], [], {2}),
+        ([1], [2], [1002], set()),
+        ([1, 2002], [2, 1002], [1002, 2002], set()),
+        ([1], [2, 1002], [1002], {2, 1002}),
+    ],
+)
+def test_removed_node_is_retired_unless_it_has_a_successor(
+    member_ids: list[int], removed_ids: list[int], successor_ids: list[int], retired_ids: set[int]
+) -> None:
+    replacements = [NodeReplacement(successor_id=successor_id) for successor_id in successor_ids]
+    assert list_retired_node_ids(member_ids, removed_ids, replacements) == retired_ids
+
+
+async def test_key_of_a_retired_node_can_only_learn_of_its_removal(certificates: Path) -> None:
+    token = DaemonCertificate(certificates / "node-2").get_signed_token()
+    context: Any = SimpleNamespace(
+        invocation_metadata=lambda: ((AUTHORIZATION, BEARER + token),), peer=lambda: "ipv4:127.0.0.1:1"
+    )
+    authorizer = Authorizer((certificates / "ca.crt").read_bytes)
+    create_user = MethodAccess(authorizer, "/quiesce.v1.Users/Create")
+    await create_user.authorize_call(context)
+
+    authorizer.get_retired_node_ids = lambda: {2}
+    with pytest.raises(CertificateRejected, match="node 2, which was removed"):
+        await create_user.authorize_call(context)
+    await MethodAccess(authorizer, "/quiesce.v1.Node/ListMembers").authorize_call(context)

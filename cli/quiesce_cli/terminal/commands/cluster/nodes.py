@@ -633,7 +633,8 @@ def remove_node(output: Output, node_id: int, force: bool, cluster: str) -> None
     output.print_result(
         member_list,
         f"Node {node_id} removed. Remaining nodes: {', '.join(map(str, remaining_ids))}. If the removed node is "
-        "still running, it will stop automatically. Its data directory cannot be reused.",
+        "still running, it will stop automatically. Its data directory cannot be reused.\n"
+        "If others may get its disk, replace the keys that it holds. See docs/runbooks/key-leaked.md",
     )
 
 
