@@ -9,13 +9,16 @@ from quiesce_coordinator.scheduling.policies import SUGGESTED_NAME
 from quiesce_coordinator.scheduling.spec import is_policy_name
 from quiesce_core.repository.keys.kit_file import KitAlarms
 
-webhook_option = click.option("--webhook", metavar="URL", help="URL to send alerts to, or a file containing the URL.")
+webhook_option = click.option(
+    "--webhook", metavar="URL", help="URL to send alerts to. If it is secret, pass a file that contains it."
+)
 heartbeat_option = click.option(
     "--heartbeat",
     "heartbeats",
     multiple=True,
     metavar="[POLICY=]URL",
-    help=f"Monitoring URL to ping after each successful backup by POLICY (default: {SUGGESTED_NAME}). Can be repeated.",
+    help=f"Monitoring URL, or a file that contains it, to ping after each successful backup by POLICY (default: "
+    f"{SUGGESTED_NAME}). Can be repeated.",
 )
 
 

@@ -33,8 +33,8 @@ RPO_NS = 5 * 10**9
 LAB_VALUES = {
     r"REGISTRY/quiesce:[\d.]+": f"{REGISTRY}/quiesce:lab",
     "REGISTRY": REGISTRY,
-    r"\bUSER\b": "lab",
-    r"\bPASSWORD\b": "$(cat password)",
+    r"webhook\.url": "https://chat.example.com/hooks/your-secret",
+    r"heartbeat\.url": "https://hc-ping.com/your-uuid",
     "s3://backups/shop": f"'s3://backups/shop?{S3_ENDPOINT}'",
     "profile=offsite": f"profile=offsite&{S3_ENDPOINT}",
     "AWS_ACCESS_KEY_ID=…": "AWS_ACCESS_KEY_ID=lab",
@@ -53,6 +53,7 @@ def follow_guide(box: Box, heading: str, block: int = 0, replacements: dict[str,
 
 
 def prepare_namespace(box: Box) -> None:
+    box.run(f"podman login --tls-verify=false --authfile registry.json -u lab --password-stdin {REGISTRY} < password")
     follow_guide(box, INSTALLATION, 1)
     box.run("kubectl label namespace quiesce pod-security.kubernetes.io/enforce=restricted")
 
