@@ -214,6 +214,8 @@ OUTCOMES_BYTES = 256 * MEBIBYTE
 
 # Request size for methods that are not listed in REQUEST_BYTES_BY_METHOD.
 REQUEST_BYTES = MEBIBYTE // 4
+# The later revocations that a restore sends to each node. That is enough for about 50,000 tokens.
+REVOKED_ACCESS_BYTES = MEBIBYTE
 # Methods whose requests carry data.
 REQUEST_BYTES_BY_METHOD = {
     "/quiesce.v1.Records/Write": MESSAGE_BYTES,
@@ -226,6 +228,7 @@ REQUEST_BYTES_BY_METHOD = {
     "/quiesce.internal.v1.DatabaseRecovery/ReplaceDefinition": 2 * DEFINITION_BYTES + MEBIBYTE,
     "/quiesce.v1.OrientDbFiles/Import": WINDOW_BYTES + MEBIBYTE,
     "/quiesce.v1.Recoveries/Upload": WINDOW_BYTES + MEBIBYTE,
+    "/quiesce.internal.v1.NodeRestore/Restore": REQUEST_BYTES + REVOKED_ACCESS_BYTES,
     "/quiesce.v1.Query/Select": MEBIBYTE,
     "/quiesce.v1.Query/Command": MEBIBYTE,
 }

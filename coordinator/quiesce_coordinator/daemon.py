@@ -30,7 +30,6 @@ from quiesce.v1 import (
     standby_pb2_grpc,
 )
 from quiesce.v1.jobs_pb2 import JOB_KIND_BACKUP, JOB_KIND_RECOVERY, Job
-from quiesce.v1.node_pb2 import MemberList
 from quiesce_coordinator.api.callers import CallerCache
 from quiesce_coordinator.api.forwarding import LeaderForwarder
 from quiesce_coordinator.api.jobs import (
@@ -95,7 +94,7 @@ from quiesce_core.daemon.process import HeapTrimmer, notify_systemd, report_read
 from quiesce_core.repository.storage.storage import check_repository_user
 from quiesce_core.repository.storage.waiting import start_in_thread
 from quiesce_core.server.admission import Intake
-from quiesce_core.server.daemon_certificate import get_daemon_credentials, list_retired_node_ids
+from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.server.role_guard import build_role_check, build_token_check
 from quiesce_core.server.server import RpcServer
@@ -184,8 +183,9 @@ class RunningCoordinator:
 
         self._server = RpcServer(config.listen)
         # User accounts are stored in the cluster, so the coordinator asks the nodes and caches their answers.
+        self._callers = CallerCache(client.users)
         if (authorizer := self._server.authorizer) is not None:
-            authorizer.users = CallerCache(client.users)
+            authorizer.users = self._callers
 
         self._leadership = Leadership(
             client, holder=config.own_name, address=config.own_address, clock_ms=lambda: read_clocks().mono_ms
@@ -224,13 +224,6 @@ class RunningCoordinator:
             ],
         )
         self._add_services(context, intake)
-
-    def _retire_removed_nodes(self, member_list: MemberList) -> None:
-        """Refuse the certificates of removed nodes, as the nodes do."""
-        member_ids = (member.node_id for member in member_list.members)
-        retired_ids = list_retired_node_ids(member_ids, member_list.removed_node_ids, member_list.replacements)
-        if (authorizer := self._server.authorizer) is not None:
-            authorizer.get_retired_node_ids = lambda: retired_ids
 
     def _build_jobs(self, context: UpkeepContext, backups: JobStore) -> None:
         """Create the handlers for backups, recoveries and restore drills, and the job manager that runs them."""
@@ -390,7 +383,7 @@ class RunningCoordinator:
         tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
         members_task = asyncio.create_task(
             watch_cluster_members(
-                self._client, config.cluster, lambda: self._snapshots.running_restores > 0, self._retire_removed_nodes
+                self._client, config.cluster, lambda: self._snapshots.running_restores > 0, self._callers.update_members
             )
         )
         monitor_task = asyncio.create_task(self._monitor_and_report(webhook))

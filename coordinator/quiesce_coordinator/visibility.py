@@ -6,16 +6,14 @@ caller, and does nothing if that caller may use all databases.
 """
 
 import copy
-import dataclasses
-from collections.abc import Collection, Iterable, MutableSequence, Sequence
+from collections.abc import Collection, MutableSequence
 
 from google.protobuf.message import Message
 from msgspec.structs import replace
 
 from quiesce.v1.jobs_pb2 import Job
-from quiesce.v1.policies_pb2 import Policy, PolicySpec
+from quiesce.v1.policies_pb2 import Policy
 from quiesce.v1.snapshots_pb2 import SnapshotSummary
-from quiesce_coordinator.health.conditions import Condition, ConditionKind, Topic
 from quiesce_core.server.access import HIDDEN_FROM_RESTRICTED, get_caller_databases
 from quiesce_core.snapshot.manifest import Manifest
 
@@ -95,28 +93,6 @@ def restrict_backup_job(job: Job) -> None:
         hide_texts(event, "text")
     for name in list(job.error.fields):
         job.error.fields[name] = HIDDEN_FROM_RESTRICTED
-
-
-def restrict_conditions(conditions: Sequence[Condition], specs: Iterable[PolicySpec]) -> Sequence[Condition]:
-    """Return the conditions that the caller may see. `specs` are the settings of all policies."""
-    own_names = get_caller_databases()
-    if not own_names:
-        return conditions
-    other_policies = {spec.name for spec in specs if not is_selection_visible(spec.databases)}
-    visible = []
-    for condition in conditions:
-        kind = ConditionKind(condition.kind)
-        parts = condition.subject.split("/")
-        may_name_policy = kind.topic is Topic.BACKUPS or kind is ConditionKind.UPKEEP_FAILED
-        if kind in (ConditionKind.DATABASE_WITHOUT_POLICY, ConditionKind.RECORDS_LOST):
-            is_visible = parts[-1] in own_names
-        elif kind is ConditionKind.STANDBY_STOPPED and len(parts) > 1:
-            is_visible = parts[0] in own_names
-        else:
-            is_visible = not may_name_policy or other_policies.isdisjoint(parts)
-        if is_visible:
-            visible.append(dataclasses.replace(condition, detail=condition.detail and HIDDEN_FROM_RESTRICTED))
-    return visible
 
 
 def _remove_other_names(names: MutableSequence[str]) -> None:

@@ -710,7 +710,6 @@ class RunningNode:
 
         if server.authorizer is not None:
             server.authorizer.users = tokens
-            server.authorizer.get_retired_node_ids = lambda: self._consensus.peers.retired
 
         # These calls use a separate pool, so that a client at its request limit can still discover the members.
         node_intake = server.create_intake(server.intake.calls, wrap_handler=self._forwarder.wrap_handler)

@@ -25,6 +25,7 @@ from quiesce.limits import (
     REQUEST_RATE_S,
     REQUEST_TEXT,
     RESPONSE_BYTES,
+    REVOKED_ACCESS_BYTES,
     TOKENS,
     USER_DATABASES,
 )
@@ -133,6 +134,9 @@ LIMITS = {
     "RestoreExclusions.indexes": REQUEST_BYTES // REQUEST_TEXT,
     "RestoreNodeRequest.members": NODES,
     "RetentionDecision.reasons": 100,
+    "RevokedAccess.users": 1,  # These three stand for the limit of the whole message.
+    "UserRevocation.token_ids": REVOKED_ACCESS_BYTES // REQUEST_TEXT,
+    "UserRevocation.remaining": 0,
     "ScanIndexResponse.entries": 40,
     "UnpinSnapshotResponse.accepted_losses": MAX_LISTED_PINS,
     "UnpinSnapshotResponse.reasons": MAX_LISTED_PINS,
@@ -148,6 +152,8 @@ LIMITS = {
 METHOD_LIMITS = {
     "Backups.Create": {"Job.drill": 0, "Job.events": 0},
     "Drills.Run": {"Job.backup": 0, "Job.events": 0, "JobProgress.events": 10},
+    # Only the coordinator sends a plan.
+    "NodeRestore.Restore": {"RestoreProgress.plan": 0},
 }
 
 

@@ -5,7 +5,9 @@ import time
 from quiesce.caching import load_in_task
 from quiesce.client.access import AsyncUsers
 from quiesce.limits import TOKEN_TRUST_S
+from quiesce.v1.node_pb2 import MemberList
 from quiesce_core.server.access import Caller, UserDirectory
+from quiesce_core.server.daemon_certificate import list_retired_node_ids
 
 _MAX_CACHED_TOKENS = 1_000
 
@@ -17,6 +19,16 @@ class CallerCache(UserDirectory):
         self._users = users
         # Maps (token, confirmed) to the caller and the monotonic time at which the entry expires.
         self._cache: dict[tuple[str, bool], tuple[Caller, float]] = {}
+        self._retired_ids: frozenset[int] = frozenset()
+
+    def update_members(self, member_list: MemberList) -> None:
+        """Remember which nodes were removed. Daemons must be able to call while the cluster is unavailable."""
+        member_ids = (member.node_id for member in member_list.members)
+        self._retired_ids = list_retired_node_ids(member_ids, member_list.removed_node_ids, member_list.replacements)
+
+    def is_node_retired(self, node_id: int) -> bool:
+        """Return whether the latest member list shows a node as removed without a successor."""
+        return node_id in self._retired_ids
 
     def find_cached_caller(self, token: str, confirmed: bool) -> Caller | None:
         """Return the cached user for a token, or None on a cache miss."""

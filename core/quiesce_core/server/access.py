@@ -17,7 +17,7 @@ import inspect
 import secrets
 import time
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, aclosing, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, cast
@@ -432,6 +432,10 @@ class UserDirectory(ABC):
         """Like `authenticate`, for a call that is already open. A directory whose cache may be stale bypasses it."""
         return await self.authenticate(token, confirmed)
 
+    def is_node_retired(self, _node_id: int, /) -> bool:
+        """Return whether a node is known to have been removed without a successor."""
+        return False
+
 
 class LocalUserDirectory(UserDirectory):
     """The directory of a node, which has its own copy of the accounts."""
@@ -458,8 +462,6 @@ class Authorizer:
         self.users: UserDirectory | None = None
         # Builds the error that users get until `users` is set.
         self.build_not_ready_error: Callable[[], QuiesceError] = NoLeader
-        # Returns the removed nodes whose certificates are refused.
-        self.get_retired_node_ids: Callable[[], Collection[int]] = frozenset
         self._token_cache: dict[str, _VerifiedToken] = {}
         self.streams: set[UserStream] = set()
 
@@ -505,8 +507,8 @@ class Authorizer:
 
     def refuse_retired_node(self, daemon: Caller) -> None:
         """Raise CertificateRejected if a daemon has signed with the key of a removed node that has no successor."""
-        retired_ids = self.get_retired_node_ids()
-        if retired_ids and (node_id := parse_node_name(daemon.name)) in retired_ids:
+        node_id = parse_node_name(daemon.name)
+        if node_id is not None and self.users is not None and self.users.is_node_retired(node_id):
             raise CertificateRejected(
                 detail=f"it belongs to node {node_id}, which was removed. Use the certificate of another daemon"
             )

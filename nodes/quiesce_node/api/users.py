@@ -51,6 +51,7 @@ from quiesce_core.server.access import (
 )
 from quiesce_core.server.admission import paginate
 from quiesce_core.server.calls import Context, find_origin, get_remaining_timeout_s
+from quiesce_core.server.daemon_certificate import list_retired_node_ids
 from quiesce_core.server.log_in_delays import LogInDelays, LogInSource
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController, EvictableBlock, Pool, Principal
 from quiesce_node.api.views import ViewProvider
@@ -155,6 +156,14 @@ class UserTokens(LocalUserDirectory):
             entry = self._presented_tokens[token] = (caller, expires_ms)
         caller, expires_ms = entry
         return None if expires_ms and expires_ms <= clock_ms() else caller
+
+    def is_node_retired(self, node_id: int) -> bool:
+        """Return whether a node was removed without a successor, as far as this node has applied the log."""
+        membership = self._state.store.state.membership
+        if membership is None or node_id not in membership.removed:
+            return False
+        member_ids = (node.node_id for node in membership.nodes)
+        return node_id in list_retired_node_ids(member_ids, membership.removed, membership.replacements)
 
     def _find_administrator(self, token: str) -> Caller | None:
         caller = self.find_cached_caller(token, confirmed=False)

@@ -21,6 +21,7 @@ from quiesce.errors import (
     UnknownSnapshot,
     UnknownTarget,
 )
+from quiesce.limits import REVOKED_ACCESS_BYTES
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_time
 from quiesce.v1.node_pb2 import NodeStatus, RestoreExclusions, RestoreNodeRequest, RestorePlan, RevokedAccess
@@ -173,6 +174,11 @@ def _choose_revoked_access(
     else:
         revoked = copy.deepcopy(earlier.exclusions.revoked_access)
         revoked.is_current = False
+    if revoked.ByteSize() > REVOKED_ACCESS_BYTES:
+        raise InvalidRequest(
+            detail=f"the later revocations of {len(revoked.users)} users exceed the limit of {REVOKED_ACCESS_BYTES} "
+            "bytes. Restore a later point, or add `exclude_users=True`"
+        )
     for node in nodes:
         if revoked.users and node.supported_level < _REVOCATION_LEVEL:
             raise InvalidRequest(

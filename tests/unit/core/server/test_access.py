@@ -46,10 +46,11 @@ from quiesce.v1.audit_pb2 import AUDIT_CHAIN_ACCESS, AUDIT_CHAIN_CALLS
 from quiesce.v1.databases_pb2 import DropDatabaseRequest, PublishDatabaseRequest
 from quiesce.v1.drill_job_pb2 import Assertion
 from quiesce.v1.drills_pb2 import RunDrillRequest
-from quiesce.v1.node_pb2 import NodeReplacement
+from quiesce.v1.node_pb2 import MemberList, NodeReplacement
 from quiesce.v1.policies_pb2 import CreatePolicyRequest, PolicySpec, UpdatePolicyRequest
 from quiesce.v1.records_pb2 import CombineRequest, GetRequest, WriteRequest
 from quiesce.v1.users_pb2 import LogInRequest, SetPasswordRequest, User
+from quiesce_coordinator.api.callers import CallerCache
 from quiesce_core.schema.accounts import ALL_RIGHTS, ROLE_RIGHTS
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server import signed_tokens
@@ -362,7 +363,8 @@ async def test_key_of_a_retired_node_can_only_learn_of_its_removal(certificates:
     create_user = MethodAccess(authorizer, "/quiesce.v1.Users/Create")
     await create_user.authorize_call(context)
 
-    authorizer.get_retired_node_ids = lambda: {2}
+    authorizer.users = CallerCache(SimpleNamespace())
+    authorizer.users.update_members(MemberList(removed_node_ids=[2]))
     with pytest.raises(CertificateRejected, match="node 2, which was removed"):
         await create_user.authorize_call(context)
     await MethodAccess(authorizer, "/quiesce.v1.Node/ListMembers").authorize_call(context)
