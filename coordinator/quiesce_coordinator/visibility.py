@@ -11,7 +11,7 @@ from collections.abc import Collection, MutableSequence
 from google.protobuf.message import Message
 from msgspec.structs import replace
 
-from quiesce.v1.jobs_pb2 import Job
+from quiesce.v1.jobs_pb2 import JOB_KIND_DRILL, Job
 from quiesce.v1.policies_pb2 import Policy
 from quiesce.v1.snapshots_pb2 import SnapshotSummary
 from quiesce_core.server.access import HIDDEN_FROM_RESTRICTED, get_caller_databases
@@ -83,11 +83,15 @@ def restrict_policy(policy: Policy) -> None:
         hide_texts(event, "text")
 
 
-def restrict_backup_job(job: Job) -> None:
-    """Hide the texts of a backup job, in place. Its step, its progress and the reason of its error remain."""
+def restrict_job(job: Job) -> None:
+    """Hide the texts of a backup or a drill, in place. Its step, its progress and the reason of its error remain."""
     if not get_caller_databases():
         return
     hide_texts(job.backup, "reread_reason", "fallback_reason")
+    if job.kind == JOB_KIND_DRILL:
+        # A drill does not record its databases, so its policy may be one that the caller must not see.
+        hide_texts(job, "policy")
+        hide_texts(job.drill.restored_end, "warnings")
     hide_texts(job.error, "message")
     for event in job.events:
         hide_texts(event, "text")

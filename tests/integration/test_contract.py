@@ -152,8 +152,9 @@ LIMITS = {
 METHOD_LIMITS = {
     "Backups.Create": {"Job.drill": 0, "Job.events": 0},
     "Drills.Run": {"Job.backup": 0, "Job.events": 0, "JobProgress.events": 10},
-    # Only the coordinator sends a plan.
+    # The plan has a message of its own, which is no larger than the response of PlanRestore.
     "NodeRestore.Restore": {"RestoreProgress.plan": 0},
+    "Snapshots.Restore": {"RestoreProgress.plan": 0},
 }
 
 

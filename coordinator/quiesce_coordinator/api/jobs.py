@@ -44,7 +44,7 @@ from quiesce_coordinator.jobs.manager import JobManager
 from quiesce_coordinator.jobs.recovery.model import HIDDEN_TEXT, hide_record_values
 from quiesce_coordinator.jobs.results import build_job_error
 from quiesce_coordinator.scheduling.scheduler import Scheduler
-from quiesce_coordinator.visibility import is_selection_visible, restrict_backup_job
+from quiesce_coordinator.visibility import is_selection_visible, restrict_job
 from quiesce_core.base.waiting import retry
 from quiesce_core.recovery.hidden import get_target_database
 from quiesce_core.schema.security import HIDDEN_FROM_OTHERS
@@ -205,11 +205,12 @@ def redact_job(job: Job) -> Job:
     job = copy.deepcopy(job)
     # The digest would let a caller confirm guesses about the redacted fields.
     job.ClearField("request_digest")
+    if job.kind != JOB_KIND_RECOVERY:
+        restrict_job(job)
     if job.kind == JOB_KIND_BACKUP:
         # The caller may not have access to these databases.
         job.backup.request.ClearField("databases")
         job.backup.ClearField("is_requested_by_account")
-        restrict_backup_job(job)
         job.backup.step_description = next((step.description for step in BackupStep if step == job.step), "")
     elif job.kind == JOB_KIND_DRILL:
         job.drill.ClearField("assertions")
@@ -231,8 +232,7 @@ def _is_visible(job: Job) -> bool:
     if job.kind == JOB_KIND_BACKUP:
         return is_selection_visible(job.backup.request.databases)
     if job.kind != JOB_KIND_RECOVERY:
-        # A restore drill does not record which databases it covers.
-        return not caller.databases
+        return True
     target = get_target_database(request)
     if target != request.database and not caller.can_use_database(target):
         return False
