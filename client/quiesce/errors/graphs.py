@@ -39,8 +39,8 @@ class EdgeFieldChanged(NotApplied, status=Status.FAILED_PRECONDITION):
 
     template = (
         "Cannot modify field `{field}` of {where} directly, because it is an edge list that the database maintains. "
-        "Omit the field from the write, and create or delete edges instead. To bypass this check, mark the operation "
-        "as `unsafe`."
+        "Omit the field from the write, and use CREATE EDGE or DELETE EDGE instead. To repair a damaged graph, mark "
+        "the operation as `unsafe` in Python or gRPC."
     )
 
 

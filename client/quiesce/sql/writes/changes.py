@@ -47,17 +47,17 @@ from quiesce.sql.syntax import (
     Field,
     Insert,
     RecordTarget,
-    SetFields,
     Truncate,
     Update,
-    UpdateAction,
     get_returning,
 )
 from quiesce.sql.writes.busy_vertices import allow_edge_changes, depends_on_edges
 from quiesce.sql.writes.documents import build_new_document, build_updated_document
 from quiesce.sql.writes.graph import (
     RemovedLinks,
+    check_edges_kept,
     check_ends_kept,
+    is_vertex,
     list_edge_links,
     plan_detachment,
     targets_edge_field,
@@ -240,8 +240,7 @@ class WriteExecutor:
                     *(build_new_document(class_name, (), content, context) for content in statement.content),
                 ]
             )
-        unsafe = _sets_edge_field(class_name, map(SetFields, statement.rows), documents, schema)
-        return self._create_records(documents, schema, cluster, by_class=statement.cluster is None, unsafe=unsafe)
+        return self._create_records(documents, schema, cluster, by_class=statement.cluster is None)
 
     def create_vertex(self, statement: CreateVertex) -> list[RecordRow]:
         """Create a vertex."""
@@ -253,11 +252,10 @@ class WriteExecutor:
             document = context.links.compute_with_links(
                 lambda: build_new_document(class_name, statement.assignments, statement.content, context)
             )
-        unsafe = _sets_edge_field(class_name, [SetFields(statement.assignments)], [document], schema)
-        return self._create_records([document], schema, cluster, by_class=statement.cluster is None, unsafe=unsafe)
+        return self._create_records([document], schema, cluster, by_class=statement.cluster is None)
 
     def _create_records(
-        self, documents: Sequence[Document], schema: Schema, cluster: int, *, by_class: bool, unsafe: bool = False
+        self, documents: Sequence[Document], schema: Schema, cluster: int, *, by_class: bool
     ) -> list[RecordRow]:
         """Create the documents in one write, and return them with their ids and versions.
 
@@ -266,7 +264,7 @@ class WriteExecutor:
         if not documents:
             return []
         records = [RecordRow(allocate_temporary_id(cluster), 0, document) for document in documents]
-        writes = [RecordWrite.store(record, record.document, unsafe=unsafe) for record in records]
+        writes = [RecordWrite.store(record, record.document) for record in records]
         if by_class:
             writes = [
                 write._replace(class_name=record.class_name) for record, write in zip(records, writes, strict=True)
@@ -315,8 +313,7 @@ class WriteExecutor:
             _, cluster = _resolve_class_and_cluster(plan.class_name, None, view.schema)
             context = reader.context
             document = context.links.compute_with_links(lambda: plan.build_document(context))
-        unsafe = _sets_edge_field(plan.class_name, statement.changes, [document], view.schema)
-        return 1, self._create_records([document], view.schema, cluster, by_class=True, unsafe=unsafe)
+        return 1, self._create_records([document], view.schema, cluster, by_class=True)
 
     def delete(self, statement: Delete, is_selected: Callable[[RecordRow], bool] = lambda _: True) -> int:
         """Delete the matching records for which `is_selected` is true, and return how many were deleted.
@@ -509,8 +506,11 @@ def _plan_update(statement: Update, records: list[RecordRow], reader: _Statement
             raise UnfitValue(detail=f"cannot update {record.rid}: it is a blob, which has no fields")
         document = build_updated_document(record, statement.changes, reader.context)
         check_ends_kept(record, document, schema)
-        unsafe = _sets_edge_field(record.class_name, statement.changes, [record.document, document], schema)
-        return RecordWrite.store(record, document, unsafe=unsafe)
+        if is_vertex(record.rid, schema) and targets_edge_field(statement.changes, [record.document, document], schema):
+            # An ordinary write could not remove dangling links, and the node would put a removed field back.
+            check_edges_kept(record, document, reader.view)
+            return RecordWrite.store(record, document, unsafe=True)
+        return RecordWrite.store(record, document)
 
     writes: list[RecordWrite] = []
     size_bytes = 0
@@ -543,12 +543,6 @@ def _build_edges(statement: CreateEdge, class_name: str, queries: QueryExecutor)
         add_computed_size(context.meter, edge) for _, edge in queries.links.compute_for_each([pairs], build_edge)
     )
     return [edge.document for edge in edges]
-
-
-def _sets_edge_field(
-    class_name: str | None, changes: Iterable[UpdateAction], documents: Sequence[Document], schema: Schema
-) -> bool:
-    return schema.is_subclass(class_name or "", "V") and targets_edge_field(changes, documents, schema)
 
 
 def _plan_edge_deletion(edges: list[RecordRow], reader: _StatementReader) -> _BatchPlan:

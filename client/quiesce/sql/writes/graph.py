@@ -7,15 +7,16 @@ regardless of concurrent clients.
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
-from quiesce.errors import InvalidEdge
+from quiesce.errors import EdgeFieldChanged, InvalidEdge, InvalidRequest
 from quiesce.records import RID, Document, LinkBag, LinkList, LinkSet, encode_document
 from quiesce.records.schema import Schema
 from quiesce.records.temporary_ids import is_generated_temporary_id
 from quiesce.records.types import EDGE_FIELD_PREFIXES, MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.sql.database_access import DatabaseView
-from quiesce.sql.expressions.graph import find_edge_fields
+from quiesce.sql.expressions.graph import can_hold_edges, find_edge_fields
 from quiesce.sql.record_writes import RecordWrite
 from quiesce.sql.rows import RecordRow
 from quiesce.sql.syntax import (
@@ -59,6 +60,14 @@ def _can_have_target(link: RID) -> bool:
     )
 
 
+def parse_links(value: Any) -> Any:
+    """Convert record id strings from plain JSON back to links, as the node does."""
+    if type(value) is str:
+        with suppress(InvalidRequest):
+            return RID(value)
+    return list(map(parse_links, value)) if type(value) is list else value
+
+
 def select_edge_fields(vertex: Document, schema: Schema) -> dict[str, Any]:
     """Return the edge fields of a vertex in both directions."""
     return {name: vertex[name] for direction in DIRECTIONS for name in find_edge_fields(vertex, direction, (), schema)}
@@ -87,7 +96,7 @@ def is_edge_field(name: str, vertices: Iterable[Document], schema: Schema) -> bo
 
 
 def targets_edge_field(changes: Iterable[UpdateAction], vertices: Sequence[Document], schema: Schema) -> bool:
-    """Return whether SET, INCREMENT or REMOVE targets an edge field such as `out_Knows`, which is then stored as given.
+    """Return whether SET, INCREMENT or REMOVE targets an edge field such as `out_Knows`.
 
     CONTENT and MERGE are ignored, because their documents are often copies of a vertex that was read earlier.
     """
@@ -111,6 +120,20 @@ def check_ends_kept(record: RecordRow, updated: Document, schema: Schema) -> Non
     for direction in get_ends(record.document):
         if direction not in updated and is_edge(record.rid, schema):
             raise InvalidEdge(direction=direction, class_name=record.class_name, detail="it cannot be removed")
+
+
+def check_edges_kept(vertex: RecordRow, updated: Document, view: DatabaseView) -> None:
+    """Raise EdgeFieldChanged if an UPDATE adds a link to an edge field, or removes one whose target still exists."""
+    old_fields = select_protected_fields(vertex.document, view.schema)
+    parsed = Document({name: parse_links(value) for name, value in updated.items()})
+    new_fields = select_protected_fields(parsed, view.schema)
+    for name in old_fields | new_fields:
+        old_links = Counter(list_field_links(old_fields.get(name)))
+        # A string is not stored as a link, so it can add a link for the node, but does not keep one for queries.
+        added_links = Counter(list_field_links(new_fields.get(name))) - old_links
+        kept_links = Counter(list_field_links(updated[name]) if can_hold_edges(updated.get(name)) else ())
+        if added_links or next(view.get(list(old_links - kept_links)), None) is not None:
+            raise EdgeFieldChanged(field=name, where=f"vertex {vertex.rid}")
 
 
 def plan_detachment(links_by_vertex: Mapping[RID, Sequence[RID]], view: DatabaseView) -> list[RecordWrite]:

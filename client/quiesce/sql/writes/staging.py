@@ -8,7 +8,6 @@ early: the node repeats them at commit time.
 
 from collections import defaultdict
 from collections.abc import Container, Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from decimal import Decimal
 from typing import Any
@@ -22,7 +21,6 @@ from quiesce.errors import (
     EdgeFieldChanged,
     InvalidDocument,
     InvalidEdge,
-    InvalidRequest,
     InvalidTransaction,
     UnknownRecord,
     VertexHasEdges,
@@ -39,6 +37,7 @@ from quiesce.sql.writes.graph import (
     is_edge,
     is_vertex,
     list_field_links,
+    parse_links,
     select_protected_fields,
 )
 
@@ -208,7 +207,7 @@ class WriteStager:
                 # An end that the write omits keeps its old value.
                 for direction in DIRECTIONS:
                     if direction in new_fields or direction in old_fields:
-                        new_fields[direction] = _parse_links(new_fields.get(direction, old_fields.get(direction)))
+                        new_fields[direction] = parse_links(new_fields.get(direction, old_fields.get(direction)))
                 staged = _build_staged_record(write._replace(body=encode_document(new_fields)))
                 self._check_new_ends(new_fields, old_fields)
             new_ends = get_ends(new_fields)
@@ -323,7 +322,7 @@ class WriteStager:
 
         stored = select_protected_fields(old_fields, self._schema)
         for name in stored | select_protected_fields(vertex, self._schema):
-            value = _parse_links(vertex.get(name, stored.get(name)))
+            value = parse_links(vertex.get(name, stored.get(name)))
             given_links = list_other_links(value) if can_hold_edges(value) else []
             if given_links != list_other_links(stored.get(name)):
                 raise EdgeFieldChanged(field=name, where="a new vertex" if rid.position < 0 else rid)
@@ -345,14 +344,6 @@ class WriteStager:
         if previous:
             staged = replace(staged, unsafe=previous.unsafe or write.unsafe, unlinked=previous.unlinked)
         self._changed[write.rid] = staged
-
-
-def _parse_links(value: Any) -> Any:
-    """Convert record id strings from plain JSON back to links, as the node does."""
-    if type(value) is str:
-        with suppress(InvalidRequest):
-            return RID(value)
-    return list(map(_parse_links, value)) if type(value) is list else value
 
 
 def _build_staged_record(write: RecordWrite) -> StagedRecord:

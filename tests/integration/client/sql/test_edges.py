@@ -101,7 +101,7 @@ def test_transactions_see_their_own_edges_and_do_not_conflict(graph: SqlDatabase
     assert check_edges(graph) == [("Ada", "Ada"), ("Ada", "Cy")]
 
 
-@pytest.mark.parametrize("statement", [f"update {ADA} remove out_Knows", f"delete vertex {ADA}"])
+@pytest.mark.parametrize("statement", [f"update {ADA} set out_Knows = out_Knows", f"delete vertex {ADA}"])
 def test_transaction_cannot_drop_a_later_edge(graph: SqlDatabase, statement: str) -> None:
     session = begin(graph, statement)
     graph.run(f"create edge Knows from {ADA} to {CY}")
@@ -231,9 +231,42 @@ def test_only_explicit_statements_break_the_graph(graph: SqlDatabase) -> None:
         with pytest.raises(error):
             graph.run(statement)
     assert check_edges(graph) == [("Ada", "Bob")]
-    graph.run(f"update {ADA} remove out_Knows", f"delete from {EDGE} unsafe")
+    graph.run(f"delete from {EDGE} unsafe", f"update {ADA} remove out_Knows")
     assert graph.query("select bothE().size() as edges from Person") == [{"edges": 0}, {"edges": 1}, {"edges": 0}]
     assert graph.run(f"delete vertex {BOB}") == 1
+
+
+@pytest.mark.parametrize("in_transaction", [False, True])
+def test_statement_cannot_change_an_edge_field(graph: SqlDatabase, *, in_transaction: bool) -> None:
+    session = begin(graph) if in_transaction else ScriptSession(graph)
+    for statement in (
+        f"update {ADA} remove out_Knows",
+        f"update {ADA} remove out_Knows = {EDGE}",
+        f"update {ADA} remove out_Knows[0]",
+        f"update {ADA} set out_Knows = 5",
+        f"update {ADA} set out_Knows = out_Knows || {EDGE}",
+        f"update {BOB} set in_Knows = null",
+        f"update {BOB} set out_Knows = [] merge {{'in_Knows': []}}",
+        f"update {CY} set out_Knows = {EDGE}",
+        f"update {CY} set out_Knows = ['{EDGE}']",
+        f"update {CY} set out_ = [{ADA}]",
+        f"update Person set out_Knows = [{EDGE}] upsert where name = 'Di'",
+        f"insert into Person set out_Knows = [{EDGE}]",
+        "create vertex Person set in_Knows = (select from Knows)",
+    ):
+        with pytest.raises(EdgeFieldChanged, match="DELETE EDGE"):
+            execute(session, statement)
+    if in_transaction:
+        execute(session, "commit")
+    assert check_edges(graph) == [("Ada", "Bob")]
+
+
+def test_statement_removes_links_to_edges_that_no_longer_exist(graph: SqlDatabase) -> None:
+    graph.run(f"create edge Knows from {ADA} to {CY}", f"delete from {EDGE} unsafe")
+    graph.run(f"update {ADA} remove out_Knows = {EDGE}", f"update {BOB} set in_Knows = []")
+    assert check_edges(graph) == [("Ada", "Cy")]
+    graph.run("drop class Knows unsafe", "update Person remove out_Knows, in_Knows")
+    assert {name for rid in (ADA, BOB, CY) for name in graph.read_all()[rid] if name[0] != "@"} == {"name"}
 
 
 @pytest.mark.parametrize("seed", sample(range(2), one_in=2))

@@ -106,17 +106,17 @@ def test_undo_restores_types_blobs_and_reencoded_values(site: ArchivedSite) -> N
 
 
 @pytest.mark.parametrize(
-    "accident",
-    [
-        "UPDATE #6:0 REMOVE out_Knows",
-        "UPDATE #6:0 SET out_Knows = 5",
-        "DELETE FROM #6:0 UNSAFE",
-        "UPDATE #6:1 SET in_Knows = []",
-    ],
+    ("rid", "edge_fields"),
+    [(ADA, {}), (ADA, {"out_Knows": 5}), (BOB, {"in_Knows": []}), (ADA, None)],
+    ids=["removed", "overwritten", "emptied", "vertex deleted"],
 )
-def test_a_statement_that_has_broken_the_graph_is_undone(site: ArchivedSite, accident: str) -> None:
+def test_a_statement_that_has_broken_the_graph_is_undone(
+    site: ArchivedSite, rid: RID, edge_fields: dict[str, Any] | None
+) -> None:
     before = read_documents(site)
-    wrong = site.run(accident)
+    fields = {name: value for name, value in before[rid].items() if not name.endswith("_Knows")}
+    accident = delete(rid, unsafe=True) if edge_fields is None else update(rid, fields | edge_fields, unsafe=True)
+    wrong = site.run(lambda: site.write([accident]))
     assert site.find_broken_edges()
     site.undo(wrong)
     assert read_documents(site) == before
