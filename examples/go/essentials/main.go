@@ -20,6 +20,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
 	quiesce "example.com/quiesce/v1"
@@ -73,10 +74,29 @@ func repeat(ctx context.Context, attempt func() error) error {
 type cluster struct {
 	nodes   []*grpc.ClientConn
 	current int
+	id      string
+}
+
+// connectCluster connects to the nodes, and asks for the cluster id. A restore creates a cluster with another id, so
+// calls then fail with WRONG_CLUSTER instead of silently returning older data.
+func connectCluster(ctx context.Context, addresses string) (*cluster, error) {
+	c := &cluster{}
+	for address := range strings.SplitSeq(addresses, ",") {
+		c.nodes = append(c.nodes, connect(address))
+	}
+	err := c.call(ctx, func(ctx context.Context, node *grpc.ClientConn) error {
+		members, err := quiesce.NewNodeClient(node).ListMembers(ctx, &quiesce.ListMembersRequest{})
+		c.id = members.GetClusterId()
+		return err
+	})
+	return c, err
 }
 
 // call runs f with a connection to a node. If there is no answer, it repeats f with the next node.
 func (c *cluster) call(ctx context.Context, f func(context.Context, *grpc.ClientConn) error) error {
+	if c.id != "" {
+		ctx = metadata.AppendToOutgoingContext(ctx, "quiesce-cluster-id", c.id)
+	}
 	return repeat(ctx, func() error {
 		// A node that is suspended never answers.
 		ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
@@ -220,9 +240,9 @@ func main() {
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
-	people := &cluster{}
-	for _, address := range strings.Split(os.Args[1], ",") {
-		people.nodes = append(people.nodes, connect(address))
+	people, err := connectCluster(ctx, os.Args[1])
+	if err != nil {
+		log.Fatal(err)
 	}
 	if err := run(ctx, people, connect(os.Args[2])); err != nil {
 		log.Fatal(err)

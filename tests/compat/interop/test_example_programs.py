@@ -5,14 +5,19 @@ import re
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import grpc
 import pytest
 
 from dev.harness.cluster import Cluster, free_ports
 from dev.harness.daemon import Daemon
 from dev.harness.paths import ROOT, skip_for_missing_tool
+from quiesce.errors import WrongCluster
+from quiesce.rpc.error_status import to_grpc_status
+from quiesce.v1.node_pb2 import MemberList
 from tests.support.e2e.web import wait_for_web
 from tests.support.pages.readers import open_local_reader
 
@@ -93,6 +98,32 @@ def start(*command: str, directory: Path) -> subprocess.Popen[str]:
     return subprocess.Popen(limited, cwd=directory, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
 
 
+def check_restore_is_noticed(build_command: Callable[[str], list[str]], directory: Path) -> None:
+    """Run a program against a node whose cluster gets a new id after the first call."""
+    sent_ids = []
+
+    def create_database(_request: bytes, context: grpc.ServicerContext) -> None:
+        sent_ids.append(dict(context.invocation_metadata()).get("quiesce-cluster-id"))
+        context.abort_with_status(to_grpc_status(WrongCluster(actual="restored", expected="original")))
+
+    methods = {
+        "quiesce.v1.Node": ("ListMembers", lambda *_: MemberList(cluster_id="original").SerializeToString()),
+        "quiesce.v1.Databases": ("Create", create_database),
+    }
+    handlers = [
+        grpc.method_handlers_generic_handler(service, {name: grpc.unary_unary_rpc_method_handler(handle)})
+        for service, (name, handle) in methods.items()
+    ]
+    with ThreadPoolExecutor(1) as threads:
+        server = grpc.server(threads, handlers)
+        address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+        server.start()
+        with start(*build_command(address), directory=directory) as program:
+            printed, _ = program.communicate()
+        server.stop(None).wait()
+    assert (sent_ids, program.returncode) == (["original"], 1), printed
+
+
 def check_backup_in_go(executable: Path, directory: Path) -> None:
     """Run the program of docs/guide/grpc.md against `quiesce up`, with TLS and a token."""
     directory.mkdir()
@@ -118,6 +149,7 @@ def test_programs_in_go(cluster: Cluster, tmp_path: Path) -> None:
     workshop.build("go", "vet", "./...")
     workshop.build("go", "install", "./...")
 
+    check_restore_is_noticed(lambda node: [str(tools / "essentials"), node, node], tmp_path)
     check_backup_in_go(tools / "backup", tmp_path / "default-cluster")
 
     follower = cluster.members[cluster.followers()[0]]
@@ -161,6 +193,9 @@ def test_program_in_java(cluster: Cluster, tmp_path: Path) -> None:
     workshop = ExampleProject(tmp_path, "java", "mvn")
     workshop.fetch("mvn", "-q", "-B", "dependency:resolve")
     workshop.build("bash", "-e", "-c", commands("java", until="mvn exec:java"))
+    check_restore_is_noticed(
+        lambda node: ["mvn", "-q", "-B", "exec:java", f"-Dexec.args={node} {node}"], workshop.directory
+    )
     # The first node in the list is down.
     cluster.nodes[1].kill()
     arguments = f"-Dexec.args={cluster.addresses} {cluster.coordinator_address}"

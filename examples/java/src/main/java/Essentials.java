@@ -2,11 +2,14 @@ import com.google.protobuf.Any;
 import com.google.protobuf.ByteString;
 import com.google.protobuf.InvalidProtocolBufferException;
 import com.google.rpc.ErrorInfo;
-import io.grpc.ManagedChannel;
+import io.grpc.Channel;
+import io.grpc.ClientInterceptors;
 import io.grpc.ManagedChannelBuilder;
+import io.grpc.Metadata;
 import io.grpc.Status.Code;
 import io.grpc.StatusRuntimeException;
 import io.grpc.protobuf.StatusProto;
+import io.grpc.stub.MetadataUtils;
 import java.util.List;
 import java.util.UUID;
 import java.util.concurrent.TimeUnit;
@@ -19,11 +22,17 @@ import quiesce.v1.Record;
  * commas, and the address of the coordinator.
  */
 public final class Essentials {
-  private final List<ManagedChannel> nodes;
+  private final List<Channel> nodes;
+  private final Metadata headers = new Metadata();
   private int current;
 
-  private Essentials(List<String> addresses) {
+  private Essentials(List<String> addresses) throws InterruptedException {
     nodes = addresses.stream().map(Essentials::connect).toList();
+    var members = call(node -> NodeGrpc.newBlockingStub(node).withDeadlineAfter(5, TimeUnit.SECONDS)
+        .listMembers(ListMembersRequest.getDefaultInstance()));
+    // A restore creates a cluster with another id, so calls then fail with WRONG_CLUSTER instead of silently returning
+    // older data.
+    headers.put(Metadata.Key.of("quiesce-cluster-id", Metadata.ASCII_STRING_MARSHALLER), members.getClusterId());
   }
 
   public static void main(String[] arguments) throws InterruptedException {
@@ -75,10 +84,11 @@ public final class Essentials {
    * Runs a call on one node after another until there is an answer. Any node will do, because it forwards writes to
    * the leader. It must be safe to repeat the call.
    */
-  private <T> T call(Function<ManagedChannel, T> call) throws InterruptedException {
+  private <T> T call(Function<Channel, T> call) throws InterruptedException {
+    var addHeaders = MetadataUtils.newAttachHeadersInterceptor(headers);
     for (int attempt = 1; ; attempt++) {
       try {
-        return call.apply(nodes.get(current));
+        return call.apply(ClientInterceptors.intercept(nodes.get(current), addHeaders));
       } catch (StatusRuntimeException error) {
         if (isFinal(error) || attempt == 100) {
           throw error;
@@ -111,11 +121,11 @@ public final class Essentials {
     return null;
   }
 
-  private static ManagedChannel connect(String address) {
+  private static Channel connect(String address) {
     return ManagedChannelBuilder.forTarget(address).usePlaintext().build();
   }
 
-  private static RecordsGrpc.RecordsBlockingStub records(ManagedChannel node) {
+  private static RecordsGrpc.RecordsBlockingStub records(Channel node) {
     // A node that is suspended never answers.
     return RecordsGrpc.newBlockingStub(node).withDeadlineAfter(5, TimeUnit.SECONDS);
   }
