@@ -17,6 +17,7 @@ from quiesce.errors import InvalidDocument
 from quiesce.records.dates import LocalMidnight
 from quiesce.records.normalization import NAIVE_TIME_REMEDY, normalize_value
 from quiesce.records.shapes import SHAPE_SEPARATOR, format_list_shape, format_map_shape
+from quiesce.records.temporary_ids import escape_temporary_id
 from quiesce.records.types import (
     FORBIDDEN_NAME_CHARACTERS,
     RID,
@@ -151,6 +152,9 @@ def _encode_field_name(name: object) -> bytes:
 
 
 def _encode_string(value: str) -> bytes:
+    # The node does not read @fieldTypes when it replaces temporary ids, so it would take this text for a link.
+    if ":-" in value and type(value) is not RID and (escaped := escape_temporary_id(value)):
+        return escaped
     try:
         # msgspec rejects subclasses of str, such as a RID used as a map key.
         return _encode_json(value if type(value) is str else str.__str__(value))

@@ -69,8 +69,8 @@ def create(
         cluster: the id of the record cluster to store it in.
         position: the position to assign to the record, so that the batch can link to it. If the position is not free,
             the batch fails with PositionTaken.
-        temporary_id: an id with a position below -1, such as `RID(-1, -2)`. Documents in the same batch can use it to
-            link to the new record, and the cluster replaces it with the final id.
+        temporary_id: an id with a position below -1, such as `RID(-1, -2)`. Documents in the same batch can use this
+            RID to link to the new record, and the cluster replaces it with the final id. Strings are not replaced.
         unsafe: store a vertex or an edge without updating other records. This can break the graph.
 
     Returns:

@@ -17,6 +17,7 @@ NO_TARGET = RID(-1, -1)
 _TEMPORARY_ID = r"#-?[0-9]{1,5}:-[0-9]{1,19}"
 # Matches only a complete JSON string. An opening quote that follows a backslash is inside a longer string.
 _QUOTED_ID = re.compile(rb'"(?<!\\")(%b)"' % _TEMPORARY_ID.encode())
+_EMBEDDED_ID = re.compile(rb'"@fieldTypes":"[^"]*"|%b|(%b)' % (_QUOTED_ID.pattern, _TEMPORARY_ID.encode()))
 _ALLOCATED_POSITIONS = range(-(10**13) + 1, -(10**12) + 1)
 
 
@@ -45,9 +46,24 @@ def is_valid_temporary_id(text: str) -> bool:
     return re.fullmatch(_TEMPORARY_ID, text) is not None and RID(text).position < -1
 
 
+def escape_temporary_id(text: str) -> bytes | None:
+    """Return JSON that `replace_temporary_ids` skips, if a caller could choose this string as a temporary id.
+
+    Generated ids are not escaped: no text equals one by chance, so such a string was computed from a link.
+    """
+    if is_valid_temporary_id(text) and not is_generated_temporary_id(RID(text)):
+        return b'"\\u0023%b"' % text[1:].encode()
+    return None
+
+
 def find_temporary_links(body: bytes) -> set[RID]:
     """Return the ids with a negative position in the body of a document."""
     return {RID(text.decode()) for text in _QUOTED_ID.findall(body)}
+
+
+def find_embedded_ids(body: bytes) -> set[RID]:
+    """Return the ids with a negative position that are only a part of a string, and so are never replaced."""
+    return {RID(text.decode()) for _, text in _EMBEDDED_ID.findall(body) if text} if b":-" in body else set()
 
 
 def replace_temporary_ids(body: bytes, final_ids: Mapping[str, RID]) -> bytes:

@@ -13,11 +13,18 @@ from dataclasses import replace
 from typing import Any
 
 from quiesce import indexing
-from quiesce.errors import BatchTooLarge, InvalidTransaction, NotApplied, QuiesceError, StatementNotSupported
+from quiesce.errors import (
+    BatchTooLarge,
+    InvalidTransaction,
+    NotApplied,
+    QuiesceError,
+    StatementNotSupported,
+    UnfitValue,
+)
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS
 from quiesce.records import RID, RawRecord, encode_key
 from quiesce.records.schema import Schema
-from quiesce.records.temporary_ids import NO_TARGET, replace_temporary_ids
+from quiesce.records.temporary_ids import NO_TARGET, find_embedded_ids, replace_temporary_ids
 from quiesce.sql.database_access import UNORDERED_KEY, DatabaseAccess, DatabaseView, IndexPage, ScannedRecord
 from quiesce.sql.record_writes import RecordWrite
 from quiesce.sql.rows import ComputedRow, RecordRow
@@ -222,7 +229,7 @@ class StagedTransaction:
 
         Raises:
             StaleVersion, UnknownRecord: another client modified or deleted a record that this transaction changed.
-            DatabaseReplaced, DuplicateKey, ConstraintViolated, ...: nothing was changed.
+            UnfitValue, DatabaseReplaced, DuplicateKey, ConstraintViolated, ...: nothing was changed.
             OutcomeUnknown: all changes may have been applied, or none.
         """
         records = self._changes.records
@@ -236,6 +243,11 @@ class StagedTransaction:
                 writes.append(RecordWrite.unlink(rid, staged.unlinked))
             if staged.is_written and rid not in discarded_ids:
                 body = None if staged.deleted else replace_temporary_ids(staged.base.body, discarded_ids_by_text)
+                if embedded_ids := find_embedded_ids(body or b"") & records.keys():
+                    raise UnfitValue(
+                        detail=f"the temporary id {min(embedded_ids)} is inside a longer string, where COMMIT cannot "
+                        "replace it. Store it as a link, or build the string after the commit"
+                    )
                 writes.append(RecordWrite(rid, staged.base.version, body, unsafe=staged.unsafe))
 
         results: Sequence[tuple[RID, int]] = ()

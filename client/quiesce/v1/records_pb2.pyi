@@ -462,8 +462,9 @@ class Create(_message.Message):
     """
     temporary_id: _builtins.str
     """A placeholder id with a position below -1, such as "#12:-2", that documents in this batch can use to link to the
-    new record. The cluster replaces every JSON string that equals it with the assigned id. Unlike `position`, it
-    never conflicts with other writers.
+    new record. The cluster replaces every JSON string that equals it with the assigned id, unless the string contains
+    an escape. Choose a large random position, so that no text equals it. Unlike `position`, it never conflicts with
+    other writers.
     """
     unsafe: _builtins.bool
     """Store a vertex or an edge exactly as given, without updating related records. This can leave a dangling edge."""

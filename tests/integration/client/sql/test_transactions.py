@@ -336,6 +336,8 @@ def test_no_temporary_id_is_stored(bank: SqlDatabase) -> None:
     link = "begin; let a = insert into Account set name = 'Cy'; update Account set friend = $a[0];"
     with pytest.raises(UnfitValue, match="temporary id"):
         run(bank, link + "rollback; update Account set friend = $a[0]")
+    with pytest.raises(UnfitValue, match="inside a longer string"):
+        run(bank, link + "update Account set text = 'friend of ' + $a[0].@rid; commit")
     run(bank, link + "update Account set text = '#9:-2'; delete vertex $a; commit")
     assert bank.run("select friend, text from Account limit 1") == [{"friend": RID(-1, -1), "text": "#9:-2"}]
 
