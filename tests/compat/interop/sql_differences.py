@@ -56,6 +56,7 @@ type RunSelect = Callable[[Select], Iterable[SqlRow]]
 
 # Each name is the first cell of a row in docs/sql.md.
 FRACTIONS = "a FLOAT compared with a DOUBLE or DECIMAL, a DOUBLE with a DECIMAL"
+WIDENED_FRACTIONS = "arithmetic of a FLOAT with a DOUBLE or DECIMAL, or of a DOUBLE with a DECIMAL"
 NUMBER_TYPES = "equal numbers of different types in collections, groups, `min` and `max`"
 OVERFLOW = "a number that does not fit the type of the other operand, of a result, or of a `sum`"
 NEGATIVE_ZERO = "`-0.0 = 0.0`"
@@ -73,6 +74,7 @@ EXTRA_DIGITS = "some numbers from 10⁷, such as `3e10`"
 BLANK_LINKS = "a blank string or a document compared with a link"
 DECIMAL_TEXTS = "a DECIMAL equal to a string with more or fewer zeros"
 COLLATED_BETWEEN = "`COLLATE ci` in BETWEEN"
+COLLATED_MEMBERS = "`COLLATE ci` in IN, NOT IN, CONTAINS and the like"
 LOST_COLLATION = "`COLLATE ci` in `links CONTAINS (condition)`, `links[condition]` and `FROM (SELECT *, …)`"
 EMBEDDED_VERTICES = "`.out()` and the like of a collection with documents"
 SURROGATES = "a character above U+FFFF in `length`, `left` and the like"
@@ -92,7 +94,7 @@ ALL_DIFFERENCES = (
     FRACTIONS, NUMBER_TYPES, OVERFLOW, NEGATIVE_ZERO, TIME_TEXTS, SUBQUERIES, SINGLE_VALUES, DOCUMENTS, ORDER_OF_SETS,
     TEXT_OF_OBJECTS, BYTES, SURROGATES, NULL_IN_METHODS, SMALL_AVERAGE, MIXED_ORDER, DEFINED_PATHS, BAGS, ORDERED_THIS,
     NULL_CHAINS, GRAPH_OPERANDS, LOADED_LINKS, LINKED_DOCUMENTS, EXTRA_DIGITS, BLANK_LINKS, EMBEDDED_VERTICES,
-    DECIMAL_TEXTS, COLLATED_BETWEEN, LOST_COLLATION, COLLECTED_EDGES, AFTERNOONS,
+    DECIMAL_TEXTS, COLLATED_BETWEEN, COLLATED_MEMBERS, LOST_COLLATION, COLLECTED_EDGES, AFTERNOONS, WIDENED_FRACTIONS,
 )  # fmt: skip
 
 _ORDERING = ("<", "<=", ">", ">=", "BETWEEN")
@@ -142,6 +144,8 @@ def find_known_differences(statement: Any, run_select: RunSelect) -> set[str]:
             differences.update(LOST_COLLATION for value in flatten_value(rows) if _has_upper_case(value))
         if operator == "BETWEEN" and Field("ci") in operands:
             differences.add(COLLATED_BETWEEN)
+        if operator in (*_MEMBERSHIP, "CONTAINSKEY") and Field("ci") in operands:
+            differences.update(COLLATED_MEMBERS for value in flatten_value(rows) if _has_upper_case(value))
         if operands and _may_be_loaded(operands[0]):
             differences.update(_inspect_loaded_first_operand(operator, operands, rows))
         if operator == "CONTAINS" and follows_edges(operands[0]) and any(is_collection(right) for _, right in rows):
@@ -318,7 +322,7 @@ def _inspect_values(operator: str, values: list[Any]) -> Iterator[str]:
     if operator in (*_SINGLE, *_MEMBERSHIP):
         yield from _inspect_comparison(operator, *values)
     yield from _inspect_texts(operator, values)
-    yield from _inspect_integer_result(operator, values)
+    yield from _inspect_arithmetic(operator, values)
     if operator == "CHAIN" and first is None:
         yield NULL_CHAINS
     if operator == "replace" and any(value is None for value in values):
@@ -374,9 +378,19 @@ def _inspect_texts(operator: str, values: list[Any]) -> Iterator[str]:
         yield SURROGATES
 
 
-def _inspect_integer_result(operator: str, values: list[Any]) -> Iterator[str]:
+def _inspect_arithmetic(operator: str, values: list[Any]) -> Iterator[str]:
+    if operator in ("+", "-", "*", "/", "%"):
+        yield from _inspect_widening(values)
     if operator in ("+", "-", "*", "/") and all(get_type(value) in _SMALL_INTEGERS for value in values) and values[1]:
         yield from _inspect_number_size(apply_arithmetic(operator, *values), 1 << 31)
+
+
+def _inspect_widening(values: list[Any]) -> Iterator[str]:
+    kinds = {get_type(value) for value in values}
+    for value in values:
+        is_widened = ValueType.DECIMAL in kinds or (isinstance(value, Float) and ValueType.DOUBLE in kinds)
+        if is_widened and isinstance(value, float) and math.isfinite(value) and Decimal(to_text(value)) != value:
+            yield WIDENED_FRACTIONS
 
 
 def _inspect_number_size(value: Any, limit: int) -> Iterator[str]:
@@ -510,4 +524,5 @@ def _inspect_column(operator: str, values: list[Any]) -> Iterator[str]:
     if operator == "avg" and any(get_type(number) in (ValueType.BYTE, ValueType.SHORT) for number in numbers):
         yield SMALL_AVERAGE
     if operator in ("sum", "avg"):
+        yield from _inspect_widening(numbers)
         yield from _inspect_number_size(sum(abs(number) for number in numbers if type(number) is int), 1 << 31)

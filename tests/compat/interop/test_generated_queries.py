@@ -163,11 +163,14 @@ def test_generated_queries_are_right_or_refused(engine: OrientDbEngine, tmp_path
     assert verdicts["documented"] <= MAX_EXCUSED_SHARE * accepted, verdicts
 
 
-def test_collate_ci_differs_only_where_the_engine_reads_an_index(engine: OrientDbEngine) -> None:
-    documented = ["SELECT c FROM N ORDER BY c", "SELECT c FROM N WHERE c IN ['ada', 'BOB']"]
+def test_collate_ci_differs_only_as_documented(engine: OrientDbEngine) -> None:
+    ordered = "SELECT c FROM N ORDER BY c"
+    members = "SELECT k FROM N WHERE c IN ['ada', 'BOB'] ORDER BY k"
+    others = "SELECT k FROM N WHERE c NOT IN ['ada'] ORDER BY k"
     queries = [
-        *documented,
-        "SELECT c FROM N WHERE c NOT IN ['ada'] ORDER BY c, k",
+        ordered,
+        members,
+        others,
         "SELECT min(c) AS low, max(c) AS high FROM N",
         "SELECT count(*) AS n FROM N GROUP BY c",
     ]
@@ -181,9 +184,10 @@ def test_collate_ci_differs_only_where_the_engine_reads_an_index(engine: OrientD
             expected = {text: list(map(format_engine_row, engine.sql(name, text))) for text in queries}
             return [text for text in queries if run_or_refuse(text, partial(run_query, store)) != expected[text]]
 
-        assert not list_differences_after(
+        without_index = list_differences_after(
             "CREATE CLASS N",
             "CREATE PROPERTY N.c STRING (COLLATE ci)",
             "INSERT INTO N (c, k) VALUES ('ADA', 1), ('ada', 2), ('Bob', 3), ('Äb', 4), ('Öl', 5), ('äc', 6)",
         )
-        assert list_differences_after("CREATE INDEX N.c NOTUNIQUE") == documented
+        assert without_index == [members, others]
+        assert list_differences_after("CREATE INDEX N.c NOTUNIQUE") == [ordered, others]

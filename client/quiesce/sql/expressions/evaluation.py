@@ -30,6 +30,7 @@ from quiesce.sql.expressions.graph import GRAPH_FUNCTIONS, unwrap_map
 from quiesce.sql.expressions.link_cache import LinkCache
 from quiesce.sql.expressions.operators import (
     COMPARISONS,
+    MEMBERSHIP_OPERATORS,
     SINGLE_VALUE_OPERATORS,
     apply_arithmetic,
     compile_membership_test,
@@ -383,8 +384,8 @@ def any_item_matches(value: Any, predicate: Callable[[SqlRow], bool], context: E
 def _compile_comparison(expression: syntax.Comparison, context: EvaluationContext) -> Evaluator:
     """Compile a binary comparison, such as `=`, LIKE, IN or MATCHES, into a test on a row.
 
-    Scalar comparisons ignore case if the row's class declares the property as case-insensitive. There are fast paths
-    for IN with a constant list, and for comparing a field with a constant.
+    Scalar comparisons and membership tests ignore case if the row's class declares the property as case-insensitive.
+    There are fast paths for IN with a constant list, and for comparing a field with a constant.
     """
     operator = expression.operator
     if operator in SINGLE_VALUE_OPERATORS and isinstance(expression.right, syntax.Literal):
@@ -398,25 +399,47 @@ def _compile_comparison(expression: syntax.Comparison, context: EvaluationContex
 
     if operator is syntax.Comparator.INSTANCEOF:
         return lambda row: _is_instance_of(left(row), right(row), context)
+    test = context.regexes.matches if operator is syntax.Comparator.MATCHES else COMPARISONS[operator]
+    if operator not in SINGLE_VALUE_OPERATORS and operator not in MEMBERSHIP_OPERATORS:
+        return lambda row: test(left(row), right(row))
+
+    ignores_case = _compile_collation((expression.left, expression.right), context.schema)
     if operator in (syntax.Comparator.IN, syntax.Comparator.NOT_IN) and _is_constant_list(expression.right):
         # A constant does not depend on the row, so evaluate it once, on an empty row.
-        is_member = compile_membership_test(right(ComputedRow({})))
-        return lambda row: is_member(left(row)) is (operator is syntax.Comparator.IN)
+        is_member = _compile_constant_membership(left, right(ComputedRow({})), ignores_case)
+        return is_member if operator is syntax.Comparator.IN else lambda row: not is_member(row)
 
-    test = context.regexes.matches if operator is syntax.Comparator.MATCHES else COMPARISONS[operator]
-    if operator not in SINGLE_VALUE_OPERATORS:
-        return lambda row: test(left(row), right(row))
-    ignores_case = _compile_collation((expression.left, expression.right), context.schema)
+    lower_case = _lower_case_value if operator in SINGLE_VALUE_OPERATORS else _lower_case_members
+    if operator is syntax.Comparator.CONTAINS_KEY:
+        lower_case = _lower_case_keys
 
     def compare_with_collation(row: SqlRow) -> bool:
         left_value = left(row)
         right_value = right(row)
         if ignores_case(row.class_name):
-            left_value = _lower_case_value(left_value)
-            right_value = _lower_case_value(right_value)
+            left_value = lower_case(left_value)
+            right_value = lower_case(right_value)
         return test(left_value, right_value)
 
     return compare_with_collation
+
+
+def _compile_constant_membership(
+    evaluate: Evaluator, items: list[Any], ignores_case: Callable[[str | None], bool]
+) -> Evaluator:
+    """Compile `operand IN items`. The items are converted to lower case once, when the first row needs that."""
+    is_member = compile_membership_test(items)
+    is_lower_case_member = None
+
+    def test_row(row: SqlRow) -> bool:
+        nonlocal is_lower_case_member
+        if not ignores_case(row.class_name):
+            return is_member(evaluate(row))
+        if is_lower_case_member is None:
+            is_lower_case_member = compile_membership_test(_lower_case_members(items))
+        return is_lower_case_member(_lower_case_members(evaluate(row)))
+
+    return test_row
 
 
 def _compile_field_comparison(
@@ -476,6 +499,19 @@ def _lower_case_value(value: Any) -> Any:
     if is_string(value):
         return to_lower_case(value)
     return type(value)(map(_lower_case_value, value)) if is_collection(value) else value
+
+
+def _lower_case_members(value: Any) -> Any:
+    """Like `_lower_case_value`, but also convert the values of maps, and the columns of a subquery's rows."""
+    if isinstance(value, dict):
+        return type(value)((key, _lower_case_members(item)) for key, item in value.items())
+    return type(value)(map(_lower_case_members, value)) if is_collection(value) else _lower_case_value(value)
+
+
+def _lower_case_keys(value: Any) -> Any:
+    if get_type(value) is ValueType.MAP:
+        return {to_lower_case(key): item for key, item in value.items()}
+    return _lower_case_value(value)
 
 
 def _is_instance_of(value: Any, class_name: Any, context: EvaluationContext) -> bool:

@@ -1,7 +1,7 @@
 """SQL operators: +, -, *, /, % and ||, and comparisons such as =, <, LIKE, IN and CONTAINS.
 
 Arithmetic follows OrientDB 3.2 (OMathExpression, OSQLFunctionAverage): the result has the wider type of the two
-operands. An integer combined with a FLOAT becomes a FLOAT.
+operands. An integer combined with a FLOAT becomes a FLOAT. Unlike in Java, widening keeps a fraction's printed digits.
 """
 
 import math
@@ -121,9 +121,10 @@ def _apply_to_numbers(operator: str, left: Any, right: Any) -> Any:
             case ValueType.FLOAT:
                 return to_float32(_apply_to_floats(operator, to_float32(left), to_float32(right)))
             case ValueType.DOUBLE:
-                return _apply_to_floats(operator, float(left), float(right))
+                return _apply_to_floats(operator, _widen_to_double(left), _widen_to_double(right))
             case ValueType.DECIMAL:
-                decimal = _apply_to_decimals(operator, Decimal(left), Decimal(right))
+                wide_left = _widen_to_decimal(left, is_dividend=operator == "/")
+                decimal = _apply_to_decimals(operator, wide_left, _widen_to_decimal(right))
                 # Java has no negative zero.
                 return decimal or decimal.copy_abs()
         return _fit_integer(_apply_to_integers(operator, int(left), int(right)), is_long=wider_type is ValueType.LONG)
@@ -131,6 +132,20 @@ def _apply_to_numbers(operator: str, left: Any, right: Any) -> Any:
         raise UnfitValue(
             detail=f"{to_text(left)} {operator} {to_text(right)} cannot be computed: {type(error).__name__}"
         ) from None
+
+
+def _widen_to_double(number: Any) -> float:
+    return float(convert(number, ValueType.DOUBLE) if isinstance(number, Float) else number)
+
+
+def _widen_to_decimal(number: Any, *, is_dividend: bool = False) -> Decimal:
+    """Convert an operand, so that the FLOAT 0.1 becomes 0.1 and not 0.100000001490116."""
+    binary = Decimal(number)
+    if not isinstance(number, float) or not binary.is_finite():
+        return binary
+    printed: Decimal = convert(number, ValueType.DECIMAL)
+    # A quotient is rounded to the scale of its dividend, so the dividend keeps the longer scale of its binary value.
+    return _EXACT.quantize(printed, binary) if is_dividend or printed == binary else printed
 
 
 def _fit_integer(result: int | float, *, is_long: bool) -> Any:
@@ -313,7 +328,19 @@ COMPARISONS: dict[Comparator, Callable[[Any, Any], bool]] = {
     Comparator.IN: _is_in_collection,
     Comparator.NOT_IN: lambda value, collection: not _is_in_collection(value, collection),
 }
-# Operators that compare two scalars. They respect a property's collation.
+# Operators that look for a value in a collection. They respect a property's collation.
+MEMBERSHIP_OPERATORS = frozenset(
+    (
+        Comparator.IN,
+        Comparator.NOT_IN,
+        Comparator.CONTAINS,
+        Comparator.CONTAINS_ALL,
+        Comparator.CONTAINS_ANY,
+        Comparator.CONTAINS_KEY,
+        Comparator.CONTAINS_VALUE,
+    )
+)
+# Operators that compare two scalars. They respect a property's collation too.
 SINGLE_VALUE_OPERATORS = frozenset(
     (
         Comparator.EQUAL,

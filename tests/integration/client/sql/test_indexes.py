@@ -322,6 +322,46 @@ def test_index_names_that_differ_in_case() -> None:
         assert [index.name for index in view.schema.definition.indexes if index.class_name == "Q"] == ["Q.ID"]
 
 
+@pytest.mark.parametrize("is_indexed", [False, True])
+def test_membership_tests_use_the_collation(*, is_indexed: bool) -> None:
+    people = SqlDatabase()
+    people.run("CREATE CLASS Name", "CREATE PROPERTY Name.exact STRING")
+    for declaration in ("c STRING", "tags EMBEDDEDSET STRING", "map EMBEDDEDMAP STRING"):
+        people.run(f"CREATE PROPERTY Name.{declaration} (COLLATE ci)")
+    if is_indexed:
+        people.run("CREATE INDEX Name.c UNIQUE", "CREATE INDEX Name.tags NOTUNIQUE")
+        people.run("CREATE INDEX Name.map ON Name (map BY KEY) NOTUNIQUE")
+    for name in ("Äda", "Bob"):
+        people.run(f"INSERT INTO Name SET c = '{name}', exact = '{name}', tags = ['{name}'], map = {{'{name}': 'X'}}")
+
+    def find(condition: str) -> list[str]:
+        return [row["c"] for row in people.query(f"SELECT c FROM Name WHERE {condition}")]
+
+    for condition in (
+        "c IN ['äDA', 'ÄDA', 'Cy']",
+        "c IN ['äDA'.trim()]",
+        "c IN (SELECT exact.toUpperCase() FROM Name WHERE exact = 'Äda')",
+        "c NOT IN ['BOB']",
+        "NOT (c IN ['BOB'])",
+        "['äDA'] CONTAINS c",
+        "'äDA' IN tags",
+        "tags IN ['äDA']",
+        "tags CONTAINS 'äDA'",
+        "tags CONTAINSALL ['äDA']",
+        "tags CONTAINSANY ['äDA', 'Cy']",
+        "map CONTAINSKEY 'äDA'",
+        "map CONTAINSVALUE 'x' AND exact <> 'Bob'",
+    ):
+        assert find(condition) == ["Äda"], condition
+    assert find("exact IN ['äDA', 'Bob']") == ["Bob"]
+    with people.cluster.client() as client:
+        for text, values in (("c IN ?", [["äDA", "ÄDA"]]), ("c IN [?, ?]", ["äDA", "ÄDA"])):
+            # The second run is a lookup, because the client then knows the schema.
+            for _ in range(2):
+                rows = client.database(NAME).query(f"SELECT c FROM Name WHERE {text}", values)
+                assert [row["c"] for row in rows] == ["Äda"]
+
+
 def test_between_uses_the_collation() -> None:
     people = SqlDatabase()
     people.run("CREATE CLASS Name", "CREATE PROPERTY Name.c STRING (COLLATE ci)", "CREATE INDEX Name.c NOTUNIQUE")

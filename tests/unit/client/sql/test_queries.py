@@ -296,6 +296,19 @@ def test_integers_never_wrap_around(expression: str, expected: object) -> None:
     assert (row["n"], type(row["n"])) == (expected, type(expected))
 
 
+def test_a_fraction_keeps_its_digits_in_a_wider_type() -> None:
+    people = create_people()
+    for expression, expected in (
+        ("'10.00'.asDecimal() + 0.1", Decimal("10.10")),
+        ("'10.00'.asDecimal() - 0.1d", Decimal("9.90")),
+        ("'10.00'.asDecimal() * 1.19", Decimal("11.9")),
+        ("0.1 / '4'.asDecimal()", Decimal("0.025")),
+        ("100d * 0.1", 10.0),
+    ):
+        [row] = people.run(f"select {expression} as n")
+        assert (row["n"], type(row["n"])) == (expected, type(expected)), expression
+
+
 @pytest.mark.parametrize(
     "expression", ["4000000000 * 4000000000", "9223372036854775807 + 1", "sum(9223372036854775807)"]
 )
