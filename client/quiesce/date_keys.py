@@ -8,9 +8,10 @@ therefore puts a summary of the zone, `ZoneOffsets`, into the log entry of each 
 """
 
 import itertools
-from collections.abc import Callable, Sequence
-from datetime import tzinfo
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import datetime, timedelta, tzinfo
 from functools import partial
+from types import MappingProxyType
 from typing import NamedTuple
 
 from quiesce.caching import cache_once
@@ -23,6 +24,8 @@ from quiesce.text import DAY_MS
 # No zone changes its offset before 1840, and the same rules repeat each year after 2100. None returns within two weeks.
 _SAMPLED_DAYS = range(-47_500, 47_500, 14)
 _OPEN_END_DAY = 10_000_000
+# The end of the year 9999. A bound with microseconds can be rounded beyond it.
+_LAST_MS = 253_402_300_799_999
 # This covers all twins of a key with five DATE fields.
 _MAX_TWINS = 1_024
 
@@ -39,6 +42,16 @@ class ZoneOffsets(NamedTuple):
     """The offsets of a time zone. They do not say when summer time begins, so midnight at either offset counts."""
 
     periods: Sequence[OffsetPeriod]
+    # The offsets at selected local times, which are given in milliseconds as if they were in UTC.
+    exact_offsets: Mapping[int, int] = MappingProxyType({})
+
+    def list_instants(self, local_ms: int) -> list[int]:
+        """Return the times that a local time can mean. There is only one if its exact offset is known."""
+        if local_ms in self.exact_offsets:
+            return [local_ms - self.exact_offsets[local_ms]]
+        day = local_ms // DAY_MS
+        instants = [local_ms - offset_ms for offset_ms, first, last in self.periods if first <= day <= last]
+        return instants or [local_ms]
 
     def find_utc_midnight(self, time_ms: int) -> int:
         """Return midnight in UTC of the day of a stored DATE, which may have a time of day."""
@@ -86,6 +99,16 @@ def measure_zone_offsets(zone_name: str) -> ZoneOffsets | None:
             for offset_ms in offsets:
                 days_by_offset[offset_ms].append(_OPEN_END_DAY)
     return ZoneOffsets([OffsetPeriod(offset_ms, days[0], days[-1]) for offset_ms, days in days_by_offset.items()])
+
+
+def measure_exact_offsets(zone: tzinfo, local_times_ms: Iterable[int]) -> dict[int, int]:
+    """Return the offset at each local time. As in SQL, a skipped or repeated time means the later instant."""
+    offsets = {}
+    for local_ms in local_times_ms:
+        local_time = datetime(1970, 1, 1) + timedelta(milliseconds=min(local_ms, _LAST_MS))  # noqa: DTZ001  local
+        offset = min(zone.utcoffset(local_time.replace(fold=fold)) or timedelta() for fold in (0, 1))
+        offsets[local_ms] = offset // timedelta(milliseconds=1)
+    return offsets
 
 
 def has_twin_keys(index: IndexPlan, schema: Schema) -> bool:

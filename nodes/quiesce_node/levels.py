@@ -11,6 +11,7 @@ from collections.abc import Collection, Mapping
 
 from quiesce.errors import LevelTooLow, NodeBelowLevel
 from quiesce.internal.v1.peer_pb2 import Command
+from quiesce.records.expectations import has_expectations
 from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce.v1.records_pb2 import WriteRequest
 from quiesce_core.base.leases import LEARNER_BACKUP_LEVEL
@@ -31,6 +32,8 @@ _STRICT_VALUES_LEVEL = 6
 _SECURITY_CLASSES_LEVEL = 6
 # The level that `ChangeAccount.fails_if_demoted` and `ReplaceDefinitionRequest.statement_continues` require.
 _SWITCHOVER_LEVEL = 6
+# The level that the expectations of a schema change require.
+_SCHEMA_EXPECTATIONS_LEVEL = 6
 
 
 def compute_next_level(
@@ -58,7 +61,8 @@ def get_required_level(command: Command) -> int:
     identity_level = GRANT_LEVEL if command.publish_recovered.source_former_ids else 0
     values_level = _STRICT_VALUES_LEVEL if command.zone_offsets else 0
     account_level = _SWITCHOVER_LEVEL if command.change_account.fails_if_demoted else 0
-    field_levels = (field_level, security_level, identity_level, values_level, account_level)
+    schema_level = _SCHEMA_EXPECTATIONS_LEVEL if has_expectations(command.alter_schema) else 0
+    field_levels = (field_level, security_level, identity_level, values_level, account_level, schema_level)
     return max(command.level, command.raise_level.level, type_level, *field_levels)
 
 
@@ -90,6 +94,11 @@ def can_fence_accounts(cluster_level: ClusterLevel) -> bool:
 def marks_continued_schema_steps(cluster_level: ClusterLevel) -> bool:
     """Return whether all members copy `ReplaceDefinitionRequest.statement_continues` to the change log."""
     return cluster_level.level >= _SWITCHOVER_LEVEL
+
+
+def checks_schema_expectations(cluster_level: ClusterLevel) -> bool:
+    """Return whether all members check the fields of `quiesce.records.expectations`."""
+    return cluster_level.level >= _SCHEMA_EXPECTATIONS_LEVEL
 
 
 def binds_grants(cluster_level: ClusterLevel) -> bool:

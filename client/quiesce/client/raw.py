@@ -12,7 +12,7 @@ from quiesce import clocks
 from quiesce.client import schema
 from quiesce.client.calls import CallDispatcher, fetch_pages
 from quiesce.client.results import WriteResult, scan_batches
-from quiesce.client.retries import LOST_ATTEMPT, RetryState
+from quiesce.client.retries import LOST_ATTEMPT, RetryState, is_refusal_of_0_7_0
 from quiesce.client.sql.options import StatementOptions
 from quiesce.client.watch import RawWatchEvent, build_watch_request, stream_raw_events
 from quiesce.client.writes import SessionWriter, check_batch
@@ -28,6 +28,7 @@ from quiesce.errors import (
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import RID, RawRecord, arguments
 from quiesce.records.arguments import Duration
+from quiesce.records.expectations import clear_expectations, has_expectations
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.method import Idempotency
 from quiesce.sql.known_definitions import KnownDefinitions
@@ -245,7 +246,7 @@ class AsyncRawClient:
             await batches.aclose()
 
     async def alter_schema(
-        self, name: str, changes: Sequence[SchemaChange], *, timeout_s: float | None = None
+        self, name: str, changes: Sequence[SchemaChange], *, database_id: int = 0, timeout_s: float | None = None
     ) -> databases_pb2.Database:
         """Apply schema changes atomically, and wait until any new indexes are built.
 
@@ -255,6 +256,7 @@ class AsyncRawClient:
         Args:
             name: the database name.
             changes: the changes to apply, in order.
+            database_id: from cluster level 6, fail with DatabaseReplaced unless the database has this id.
             timeout_s: the time limit for the changes, and the longest time that an index build may make no progress.
 
         Raises:
@@ -266,8 +268,15 @@ class AsyncRawClient:
             database=arguments.check_text("name", name, "a database name"),
             changes=arguments.check_list("changes", changes, "SchemaChange messages"),
             max_response_bytes=MESSAGE_BYTES,
+            database_id=database_id,
         )
-        database = await self.calls.call_leader(call, timeout_s, may_move=True)
+        try:
+            database = await self.calls.call_leader(call, timeout_s, may_move=True)
+        except InvalidRequest as error:
+            if not has_expectations(call.request) or not is_refusal_of_0_7_0(error):
+                raise
+            clear_expectations(call.request)
+            database = await self.calls.call_leader(call, timeout_s, may_move=True)
         has_other_changes = len(call.request.changes) > 1
         with wrap_errors_after_change("The schema was changed, except for an index", has_changed=has_other_changes):
             return await self._finish_index_creation(database, changes, timeout_s)
@@ -411,7 +420,9 @@ class AsyncRawClient:
             if index.build.failure:
                 leftover = f"Index `{index.name}` was created but cannot be built, and must be dropped"
                 with wrap_errors_after_change(leftover):
-                    await self.alter_schema(database.name, [SchemaChange(drop_index=index.name)])
+                    await self.alter_schema(
+                        database.name, [SchemaChange(drop_index=index.name)], database_id=database.id
+                    )
                 raise build_error_from_reason(index.build.failure, dict(index.build.fields))
         return database
 

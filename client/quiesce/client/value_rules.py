@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from quiesce import clocks
 from quiesce.caching import load_in_task
 from quiesce.client.results import GetResult, WriteResult
+from quiesce.client.retries import is_refusal_of_0_7_0
 from quiesce.client.writes import check_operations
 from quiesce.errors import (
     UNCERTAIN_WRITE,
@@ -44,8 +45,6 @@ if TYPE_CHECKING:
 _WITHOUT_RULES = KnownDefinition(Database())
 # The least time that is left for a request after an earlier one of the same call. It then fails with its own timeout.
 _MIN_TIMEOUT_S = 0.001
-# Nodes of 0.7.0 refuse the digest as an unknown field. Only this text tells that error from other invalid requests.
-_REFUSAL_OF_0_7_0 = "the client is newer than this node"
 
 
 class ValueRules:
@@ -90,7 +89,7 @@ class ValueRules:
                 # The rule that refuses the operations may no longer exist.
                 pass
             except InvalidRequest as error:
-                if _REFUSAL_OF_0_7_0 not in error.message():
+                if not is_refusal_of_0_7_0(error):
                     raise
             else:
                 return result, completed

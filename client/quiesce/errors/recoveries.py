@@ -99,9 +99,9 @@ class SchemaChangeNotUndone(NotApplied, status=Status.FAILED_PRECONDITION):
 
 
 class DefinitionOutdated(NotApplied, status=Status.ABORTED):
-    """A schema step of an undo would have discarded later work. The undo then plans the step again."""
+    """A schema change would have discarded later work. SQL and the undo then plan the change again."""
 
-    template = "Database `{database}` is not in the state that the undo expects: {detail}. Nothing was changed."
+    template = "Database `{database}` is not in the expected state: {detail}. Nothing was changed. Try again."
 
 
 class ChangesSinceNotArchived(NotApplied, status=Status.FAILED_PRECONDITION):

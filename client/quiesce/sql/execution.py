@@ -6,12 +6,13 @@ Both retry with a new view if a node fails before the statement has returned a r
 from collections.abc import Generator, Sequence
 from dataclasses import dataclass, field, replace
 
-from quiesce.errors import InvalidRequest, QuiesceError, note_interrupt
+from quiesce.errors import DefinitionOutdated, InvalidRequest, QuiesceError, note_interrupt
 from quiesce.sql.database_access import DatabaseAccess
 from quiesce.sql.expressions.aggregates import AGGREGATE_NAMES
 from quiesce.sql.expressions.functions import get_builtin_function
 from quiesce.sql.expressions.graph import GRAPH_FUNCTIONS
 from quiesce.sql.reads.queries import QueryExecutor
+from quiesce.sql.record_writes import MAX_CONFLICT_RETRIES, back_off_after_conflict
 from quiesce.sql.rows import SqlRow
 from quiesce.sql.schema_statements import SchemaStatement, plan_schema_changes
 from quiesce.sql.syntax import (
@@ -130,16 +131,25 @@ def run_command(database: DatabaseAccess, statement: object) -> StatementResult:
 def execute_write_statement(
     database: DatabaseAccess, statement: WriteStatement, progress: StatementProgress
 ) -> StatementResult:
-    """Run a write statement without retrying it, and count its writes in `progress`."""
+    """Run a write statement without retrying it after a lost view, and count its writes in `progress`."""
     check_calls(statement)
     if isinstance(statement, SchemaStatement):
-        with database.open_view() as view:
-            changes = plan_schema_changes(statement, view.schema)
-        with note_interrupt("The schema may or may not have been changed"):
-            return StatementResult(database=database.alter_schema(changes) if changes else None)
+        for retry in range(MAX_CONFLICT_RETRIES):
+            try:
+                return _change_schema(database, statement)
+            except DefinitionOutdated:
+                back_off_after_conflict(retry)
+        return _change_schema(database, statement)
     executor = WriteExecutor(database, progress)
     result = _change_records(executor, statement)
     return replace(result, rows=executor.compute_returned_rows() or ())
+
+
+def _change_schema(database: DatabaseAccess, statement: SchemaStatement) -> StatementResult:
+    with database.open_view() as view:
+        changes = plan_schema_changes(statement, view.schema)
+    with note_interrupt("The schema may or may not have been changed"):
+        return StatementResult(database=database.alter_schema(changes) if changes else None)
 
 
 def _change_records(executor: WriteExecutor, statement: RecordStatement) -> StatementResult:

@@ -7,6 +7,7 @@ import re
 from dataclasses import dataclass
 
 from quiesce.errors import InvalidSchemaChange, StatementNotSupported, UnfitValue
+from quiesce.records.expectations import copy_without_properties
 from quiesce.records.schema import Schema
 from quiesce.unicode import to_lower_case
 from quiesce.v1 import databases_pb2
@@ -225,6 +226,7 @@ def _plan_alter_class(statement: AlterClass, schema: Schema) -> databases_pb2.Al
     """Translate ALTER CLASS into a change that carries the whole class definition, with one attribute modified."""
     definition = ClassDefinition()
     definition.CopyFrom(schema.get_class(statement.name))
+    expected = copy_without_properties(definition)
     value = statement.value
     match statement.attribute:
         case "SUPERCLASS" | "SUPERCLASSES":
@@ -250,7 +252,7 @@ def _plan_alter_class(statement: AlterClass, schema: Schema) -> databases_pb2.Al
         case other:
             hint = ": each record stores its class name, and would have to be rewritten" if other == "NAME" else ""
             raise StatementNotSupported(what=f"ALTER CLASS {other}", instead=hint)
-    return databases_pb2.AlterClass(definition=definition)
+    return databases_pb2.AlterClass(definition=definition, expected=expected)
 
 
 def _set_super_classes(definition: ClassDefinition, value: str | None, schema: Schema) -> None:
@@ -313,7 +315,7 @@ def _plan_alter_property(statement: AlterProperty, schema: Schema) -> list[Schem
     declared = PropertyDefinition()
     declared.CopyFrom(existing)
     _set_property_attribute(declared, statement.attribute, statement.value, schema)
-    change = databases_pb2.AlterProperty(class_name=definition.name, property=declared)
+    change = databases_pb2.AlterProperty(class_name=definition.name, property=declared, expected=existing)
     return [SchemaChange(alter_property=change)]
 
 

@@ -809,9 +809,12 @@ class AlterSchemaRequest(_message.Message):
     DATABASE_FIELD_NUMBER: _builtins.int
     CHANGES_FIELD_NUMBER: _builtins.int
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
+    DATABASE_ID_FIELD_NUMBER: _builtins.int
     database: _builtins.str
     max_response_bytes: _builtins.int
     """The maximum response size in bytes. Defaults to 4 MiB."""
+    database_id: _builtins.int
+    """The expected `Database.id`, or 0 to skip the check. From cluster level 6, a mismatch fails with DATABASE_REPLACED."""
     @_builtins.property
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___SchemaChange]: ...
     def __init__(
@@ -820,10 +823,11 @@ class AlterSchemaRequest(_message.Message):
         database: _builtins.str = ...,
         changes: _abc.Iterable[Global___SchemaChange] | None = ...,
         max_response_bytes: _builtins.int = ...,
+        database_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "database", b"database", "max_response_bytes", b"max_response_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "database", b"database", "database_id", b"database_id", "max_response_bytes", b"max_response_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1022,16 +1026,22 @@ class AlterClass(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     DEFINITION_FIELD_NUMBER: _builtins.int
+    EXPECTED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def definition(self) -> Global___ClassDefinition: ...
+    @_builtins.property
+    def expected(self) -> Global___ClassDefinition:
+        """The class as you have read it, without its properties. See `AlterProperty.expected`."""
+
     def __init__(
         self,
         *,
         definition: Global___ClassDefinition | None = ...,
+        expected: Global___ClassDefinition | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["definition", b"definition"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["definition", b"definition", "expected", b"expected"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["definition", b"definition"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["definition", b"definition", "expected", b"expected"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1047,18 +1057,26 @@ class AlterProperty(_message.Message):
 
     CLASS_NAME_FIELD_NUMBER: _builtins.int
     PROPERTY_FIELD_NUMBER: _builtins.int
+    EXPECTED_FIELD_NUMBER: _builtins.int
     class_name: _builtins.str
     @_builtins.property
     def property(self) -> Global___PropertyDefinition: ...
+    @_builtins.property
+    def expected(self) -> Global___PropertyDefinition:
+        """The property as you have read it. From cluster level 6, the request fails with DEFINITION_OUTDATED if another
+        client has changed it since. If not set, nothing is checked.
+        """
+
     def __init__(
         self,
         *,
         class_name: _builtins.str = ...,
         property: Global___PropertyDefinition | None = ...,
+        expected: Global___PropertyDefinition | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["property", b"property"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["expected", b"expected", "property", b"property"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["class_name", b"class_name", "property", b"property"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["class_name", b"class_name", "expected", b"expected", "property", b"property"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

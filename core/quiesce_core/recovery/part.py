@@ -404,7 +404,8 @@ class PartRecovery:
     async def _create_missing_schema(self) -> None:
         if self._schema_changes:
             await self._attempt.check_ownership()
-            await self._live.client.raw.alter_schema(self._live.schema.name, self._schema_changes)
+            schema = self._live.schema
+            await self._live.client.raw.alter_schema(schema.name, self._schema_changes, database_id=schema.id)
             self._has_changed_schema = True
             hit_failpoint("recovery.part.schema.after")
 

@@ -3,15 +3,16 @@
 import datetime as dt
 import re
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from decimal import Decimal, InvalidOperation
 from typing import Any
 
 from msgspec import UNSET, Raw
 
-from quiesce.date_keys import ZoneOffsets
+from quiesce.date_keys import ZoneOffsets, measure_exact_offsets, measure_zone_offsets
 from quiesce.errors import ConstraintViolated
 from quiesce.indexing import FLOATS, NOT_FINITE
+from quiesce.records.schema import Schema
 from quiesce.unicode import (
     build_digit_regex,
     build_space_regex,
@@ -42,6 +43,14 @@ _DATE = re.compile(
         digit=build_digit_regex(), space=build_space_regex()
     )
 )
+# Each write logs the offsets at the bounds of its database. This limits the size of that list.
+_MAX_EXACT_OFFSETS = 256
+
+
+class _LocalTime(Decimal):
+    """A bound that was given as a date and time, in milliseconds as if the database's time zone were UTC."""
+
+    __slots__ = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +71,17 @@ class Constraint:
     def has_date_bounds(self) -> bool:
         """Whether a check may have to parse a date."""
         return self.type in _DATES and (self.min is not None or self.max is not None)
+
+    def apply_time_zone(self, zone: ZoneOffsets) -> Constraint:
+        """Return the constraint with its local times converted to instants.
+
+        The leader may have logged the zone before it knew a bound. The strictest offset then applies.
+        """
+        return replace(
+            self,
+            min=Decimal(max(zone.list_instants(int(self.min)))) if isinstance(self.min, _LocalTime) else self.min,
+            max=Decimal(min(zone.list_instants(int(self.max)))) if isinstance(self.max, _LocalTime) else self.max,
+        )
 
     def build_violation_error(self, detail: str) -> ConstraintViolated:
         """Return the error for a violation."""
@@ -110,6 +130,22 @@ def compile_constraints(lineage: Sequence[ClassDefinition]) -> tuple[Constraint,
     return tuple(constraint for constraint in constraints.values() if not _is_unconstrained(constraint))
 
 
+def measure_database_zone(schema: Schema) -> ZoneOffsets | None:
+    """Read the offsets that `check_constraints` needs from this machine's time zone database. Return None for UTC."""
+    zone = measure_zone_offsets(schema.time_zone_name)
+    if zone is None:
+        return None
+    bounds = {
+        _parse_date_ms(text)
+        for definition in schema.definition.classes
+        for declared in definition.properties
+        if to_upper_case(declared.type) == "DATETIME"
+        for text in (declared.min, declared.max)
+    }
+    local_times_ms = sorted(bound for bound in bounds if bound is not None)[:_MAX_EXACT_OFFSETS]
+    return zone._replace(exact_offsets=measure_exact_offsets(schema.time_zone, local_times_ms))
+
+
 def find_bound_problem(
     property_definition: PropertyDefinition, previous: PropertyDefinition | None = None
 ) -> str | None:
@@ -148,8 +184,8 @@ def check_constraints(
     """Check a document's field values against the constraints of its class.
 
     `values` comes from a field reader, and `index_by_name` maps each field name to its index in `values`. A missing
-    field is UNSET, and a list or map may still be undecoded (Raw). A DATE is compared with its bounds by its calendar
-    day in `zone`, which is None for UTC.
+    field is UNSET, and a list or map may still be undecoded (Raw). The bounds of dates and times are local to
+    `zone`, which is None for UTC. A DATE is compared by its calendar day.
 
     Raises:
         ConstraintViolated: for the first property that violates a constraint.
@@ -167,6 +203,8 @@ def check_constraints(
         elif zone is not None and constraint.type == "DATE" and type(value) is int:
             # The bounds of a DATE are midnights in UTC.
             _check_value(constraint, zone.find_utc_midnight(value))
+        elif zone is not None and constraint.has_date_bounds and type(value) is int:
+            _check_value(constraint.apply_time_zone(zone), value)
         else:
             _check_value(constraint, value)
 
@@ -292,7 +330,7 @@ def _parse_bound(type_name: str, text: str) -> Decimal | None:
     if type_name in _DATES:
         millis = _parse_date_ms(text)
         if millis is not None:
-            return Decimal(millis)
+            return _LocalTime(millis)
     number = to_ascii_digits(strip_spaces(text))
     if not number.isascii():
         return None

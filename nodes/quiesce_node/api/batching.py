@@ -307,7 +307,7 @@ class BatchExecutor:
                 # The entry is accepted on a full disk, or treated as a coordinator's, only if every write qualifies.
                 may_use_reserve=all(map(may_use_reserve, writes)),
                 is_control=all(map(is_control_write, writes)),
-                zone_names=self._reads.list_local_zones(writes),
+                local_schemas=self._reads.list_local_schemas(writes),
                 timeout_s=get_remaining_timeout_s(context),
             )
             for index, outcome in zip(encoded_writes, applied, strict=True):

@@ -33,6 +33,7 @@ from quiesce.internal.v1.peer_pb2 import Outcome
 from quiesce.limits import READ_RESPONSE_BYTES, VIEW_S
 from quiesce.records.changes import WatchToken
 from quiesce.v1 import changes_pb2, databases_pb2, records_pb2
+from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.schema.security import NOTHING_CLOSED
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import CALLER, check_not_revoked, select_closed
@@ -154,10 +155,12 @@ class ViewProvider:
                 raise build_pending_error()
             raise ValueRulesChanged(database=schema.name, digest=schema.value_rules_digest.hex())
 
-    def list_local_zones(self, writes: Iterable[records_pb2.WriteRequest]) -> set[str]:
-        """Return the time zones, other than UTC, of the databases that the writes go to."""
+    def list_local_schemas(self, writes: Iterable[records_pb2.WriteRequest]) -> set[CompiledSchema]:
+        """Return the schemas of the databases that the writes go to, unless their time zone is UTC."""
         databases = self._state.store.state.databases
-        return {schema.time_zone_name for write in writes if (schema := databases.get(write.database))} - {"UTC"}
+        return {
+            schema for write in writes if (schema := databases.get(write.database)) and schema.time_zone_name != "UTC"
+        }
 
     def find_stored_outcome(self, request: records_pb2.WriteRequest) -> Outcome | None:
         """Return the stored outcome of an already applied write, or None if the write must go through the log.

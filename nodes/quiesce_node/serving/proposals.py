@@ -15,16 +15,23 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, NamedTuple
 
-from quiesce.date_keys import measure_zone_offsets
 from quiesce.errors import LevelTooLow, NotApplied, QuiesceError, build_error_from_reason
 from quiesce.internal.v1 import peer_pb2
+from quiesce.records.expectations import clear_expectations
 from quiesce.text import clock_ms
 from quiesce.v1.access_pb2 import RIGHT_SECURITY
 from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
+from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import CALLER, USER_CALLS, check_not_revoked
-from quiesce_node.levels import get_required_level, guards_security_classes, has_strict_values, set_and_check_level
+from quiesce_node.levels import (
+    checks_schema_expectations,
+    get_required_level,
+    guards_security_classes,
+    has_strict_values,
+    set_and_check_level,
+)
 from quiesce_node.raft import Consensus
 from quiesce_node.serving.pacing import MAX_OUTCOME_WAIT_S, ProposalPacer, wait_for_proposal
 from quiesce_node.serving.promotion_check import PromotionCheck
@@ -189,6 +196,9 @@ class Proposer:
             QuiesceError: the state machine rejected the command.
         """
         proposed = self._build_command(**command)
+        if proposed.HasField("alter_schema") and not checks_schema_expectations(self._level()):
+            # An older member would skip the check, and so diverge.
+            clear_expectations(proposed.alter_schema)
         self._check_level(proposed)
         if self.promotion_check.is_holding and changes_user_data(proposed):
             await self.promotion_check.wait_to_write(timeout_s)
@@ -226,7 +236,7 @@ class Proposer:
         is_control: bool = False,
         write_id: WriteId | None = None,
         level: int = 0,
-        zone_names: Iterable[str] = (),
+        local_schemas: Iterable[CompiledSchema] = (),
     ) -> Sequence[peer_pb2.Outcome]:
         """Propose independent writes in one log entry, wait until they are applied, and return one outcome per write.
 
@@ -240,7 +250,7 @@ class Proposer:
             is_control: the cluster itself needs these writes, so they bypass pacing and the user's work limit.
             write_id: lets a retry find the pending proposal through `wait_for_write`, even after this call times out.
             level: the cluster level that the fields of the writes need.
-            zone_names: the time zones of the databases. See `quiesce.date_keys`.
+            local_schemas: the schemas of the databases that are not in UTC. See `quiesce.date_keys`.
 
         Raises:
             NotLeader, NoLeader, NodeOverloaded, DiskFull, LevelTooLow, PromotionCheckPending: nothing was proposed.
@@ -249,10 +259,9 @@ class Proposer:
         if self.promotion_check.is_holding and not is_control:
             await self.promotion_check.wait_to_write(timeout_s)
         header = self._build_command(level=level)
-        for zone_name in zone_names:
-            if has_strict_values(self._level()) and (zone := measure_zone_offsets(zone_name)):
-                for offset_ms, first_day, last_day in zone.periods:
-                    header.zone_offsets.add(zone=zone_name, offset_ms=offset_ms, first_day=first_day, last_day=last_day)
+        for schema in local_schemas:
+            if has_strict_values(self._level()):
+                _add_zone_offsets(header, schema)
         if level:
             self._check_level(header)
         elif header.closes_security or header.zone_offsets:
@@ -313,6 +322,16 @@ class Proposer:
             command.clock_jumped = True
         self._clock_offset_ms = offset_ms
         return command
+
+
+def _add_zone_offsets(command: peer_pb2.Command, schema: CompiledSchema) -> None:
+    if (zone := schema.measured_zone) is None:
+        return
+    name = schema.time_zone_name
+    for offset_ms, first_day, last_day in zone.periods:
+        command.zone_offsets.add(zone=name, offset_ms=offset_ms, first_day=first_day, last_day=last_day)
+    for local_ms, offset_ms in zone.exact_offsets.items():
+        command.zone_offsets.add(zone=name, offset_ms=offset_ms, local_ms=local_ms)
 
 
 def raise_on_failure(outcome: peer_pb2.Outcome) -> peer_pb2.Outcome:

@@ -268,12 +268,16 @@ def _apply_write_command(working: WorkingState, command: Command, position: Comm
 
 
 def _read_zone_offsets(command: Command, zone_name: str) -> ZoneOffsets | None:
-    periods = [
-        OffsetPeriod(period.offset_ms, period.first_day, period.last_day)
-        for period in command.zone_offsets
-        if period.zone == zone_name
-    ]
-    return ZoneOffsets(periods) if periods else None
+    periods = []
+    exact_offsets = {}
+    for offset in command.zone_offsets:
+        if offset.zone != zone_name:
+            continue
+        if offset.HasField("local_ms"):
+            exact_offsets[offset.local_ms] = offset.offset_ms
+        else:
+            periods.append(OffsetPeriod(offset.offset_ms, offset.first_day, offset.last_day))
+    return ZoneOffsets(periods, exact_offsets) if periods else None
 
 
 def _mark_final_if_outcome_query(request: WriteRequest, stored_outcome: Outcome) -> Outcome:

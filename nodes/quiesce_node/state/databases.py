@@ -23,6 +23,7 @@ from quiesce.indexing import IndexPlan, plan_index
 from quiesce.internal.v1.database_recovery_pb2 import ReplaceDefinitionRequest
 from quiesce.internal.v1.peer_pb2 import Account, BuildIndex, Failure
 from quiesce.limits import DATABASES, DEFINITIONS_BYTES, INDEX_BUILD_BATCH_RECORDS, SCHEMA_CHANGE_WORK
+from quiesce.records.expectations import check_expectations
 from quiesce.v1.databases_pb2 import (
     AlterSchemaRequest,
     CreateDatabaseRequest,
@@ -240,6 +241,7 @@ def alter_schema(
 
     Raises:
         UnknownDatabase, InvalidSchemaChange, UnknownClass: one of the changes is invalid.
+        DatabaseReplaced, DefinitionOutdated: the schema is not the one that the client has read.
         SecurityClassClosed: `closes_security` is set, and the changes affect a security class.
         UnfitValue: a class that contains vertices or edges is dropped without `unsafe`.
         DefinitionTooLarge: the definition would not fit in a message.
@@ -250,6 +252,7 @@ def alter_schema(
     next_cluster, next_index = working.get_next_ids(old_schema.id)
     budget = WriteBudget(enforced=True, limit=SCHEMA_CHANGE_WORK)
     budget.pay_for_schema_changes(old_schema.definition, request.changes)
+    check_expectations(request, old_schema)
     result = change_schema(
         old_schema.definition, request.changes, next_cluster=next_cluster, next_index=next_index, budget=budget
     )

@@ -1481,7 +1481,7 @@ class RawClient(base.RawClientBase):
         )
 
     def alter_schema(
-        self, name: str, changes: Sequence[SchemaChange], *, timeout_s: float | None = None
+        self, name: str, changes: Sequence[SchemaChange], *, database_id: int = 0, timeout_s: float | None = None
     ) -> databases_pb2.Database:
         """Apply schema changes atomically, and wait until any new indexes are built.
 
@@ -1491,6 +1491,7 @@ class RawClient(base.RawClientBase):
         Args:
             name: the database name.
             changes: the changes to apply, in order.
+            database_id: from cluster level 6, fail with DatabaseReplaced unless the database has this id.
             timeout_s: the time limit for the changes, and the longest time that an index build may make no progress.
 
         Raises:
@@ -1498,7 +1499,9 @@ class RawClient(base.RawClientBase):
             FailedAfterChange: a large index was not built, and the other changes remain.
             OutcomeUnknown: the response was lost. The changes may still be applied a few seconds later.
         """
-        return self._thread.run(self._async_client.alter_schema(name, changes, timeout_s=timeout_s))
+        return self._thread.run(
+            self._async_client.alter_schema(name, changes, database_id=database_id, timeout_s=timeout_s)
+        )
 
     def ensure_schema_change(self, database: str, change: SchemaChange, timeout_s: float | None) -> None:
         """Create a class, property or index, and succeed if it already exists with the requested definition."""

@@ -89,7 +89,7 @@ class StatementClient(Protocol):
         """Apply operations as one transaction."""
 
     async def alter_schema(
-        self, name: str, changes: Sequence[SchemaChange], *, timeout_s: float | None = None
+        self, name: str, changes: Sequence[SchemaChange], *, database_id: int = 0, timeout_s: float | None = None
     ) -> Database:
         """Apply schema changes atomically."""
 
@@ -298,7 +298,7 @@ class ClientDatabase:
     """Implements the SQL engine's `DatabaseAccess` interface for a sequence of statements.
 
     It is pinned to the database that its first view opened. If another database takes over the name, later views and
-    writes raise DatabaseReplaced, because the record ids and versions that were read are not valid there.
+    changes raise DatabaseReplaced, because the record ids and versions that were read are not valid there.
 
     A switch to a new primary is treated as a lost view, because a failover may have lost data that the statement read
     or wrote. The statement is restarted only if neither it nor an earlier statement in its script has written anything.
@@ -373,7 +373,9 @@ class ClientDatabase:
     def alter_schema(self, changes: Sequence[SchemaChange]) -> Database:
         """Apply schema changes atomically."""
         return self._send_change(
-            self._client.alter_schema(self._name, changes, timeout_s=self._options.check_remaining_s())
+            self._client.alter_schema(
+                self._name, changes, database_id=self._database_id, timeout_s=self._options.check_remaining_s()
+            )
         )
 
     def _send_change[Result](self, call: Coroutine[Any, Any, Result]) -> Result:

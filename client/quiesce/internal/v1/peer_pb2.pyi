@@ -958,10 +958,13 @@ class ZoneOffset(_message.Message):
     OFFSET_MS_FIELD_NUMBER: _builtins.int
     FIRST_DAY_FIELD_NUMBER: _builtins.int
     LAST_DAY_FIELD_NUMBER: _builtins.int
+    LOCAL_MS_FIELD_NUMBER: _builtins.int
     zone: _builtins.str
     offset_ms: _builtins.int
     first_day: _builtins.int
     last_day: _builtins.int
+    local_ms: _builtins.int
+    """If set, replaces the days: the zone has the offset at this local time, which is a bound of a DATETIME property."""
     def __init__(
         self,
         *,
@@ -969,12 +972,15 @@ class ZoneOffset(_message.Message):
         offset_ms: _builtins.int = ...,
         first_day: _builtins.int = ...,
         last_day: _builtins.int = ...,
+        local_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_local_ms", b"_local_ms", "local_ms", b"local_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_day", b"first_day", "last_day", b"last_day", "offset_ms", b"offset_ms", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_local_ms", b"_local_ms", "first_day", b"first_day", "last_day", b"last_day", "local_ms", b"local_ms", "offset_ms", b"offset_ms", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__local_ms: _TypeAlias = _typing.Literal["local_ms"]  # noqa: Y015
+    _WhichOneofArgType__local_ms: _TypeAlias = _typing.Literal["_local_ms", b"_local_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__local_ms) -> _WhichOneofReturnType__local_ms | None: ...
 
 Global___ZoneOffset: _TypeAlias = ZoneOffset  # noqa: Y015
 

@@ -18,7 +18,7 @@ from quiesce.date_keys import measure_zone_offsets
 from quiesce.records import RID, Document, Float, Long, Short
 from quiesce.records.dates import find_day, list_midnights
 from quiesce.text import DAY_MS
-from quiesce.v1.databases_pb2 import ClassDefinition, PropertyDefinition, RecordCluster
+from quiesce.v1.databases_pb2 import AlterSchemaRequest, ClassDefinition, PropertyDefinition, RecordCluster
 from quiesce.v1.databases_pb2 import Database as Definition
 from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce.v1.records_pb2 import Create, Operation
@@ -357,6 +357,101 @@ def test_bounds_of_a_date_are_calendar_days(site: Site) -> None:
         for route in (site.write, site.insert):
             with pytest.raises(errors.ConstraintViolated):
                 route({"day": day})
+
+
+@pytest.mark.parametrize("zone", ["UTC", "Europe/Rome", "America/New_York"])
+def test_bounds_of_a_datetime_are_local_times(site: Site) -> None:
+    def check_bounds(*, refused: list[str], accepted: list[str]) -> None:
+        for text in accepted:
+            site.insert({"start": text})
+        for text in refused:
+            with pytest.raises(errors.ConstraintViolated):
+                site.insert({"start": text})
+
+    # The first bound is in winter, and the second in summer.
+    site.sql.run("CREATE PROPERTY Event.start DATETIME (MIN '2020-01-01 09:00:00', MAX '2020-07-01 17:00:00')")
+    site.sql.run("DROP INDEX Event.day")
+    check_bounds(
+        accepted=["2020-01-01 09:00:00", "2020-07-01 17:00:00"], refused=["2020-01-01 08:59:59", "2020-07-01 17:00:01"]
+    )
+    # In Rome, the clocks repeat this hour. A number of milliseconds has no time zone.
+    site.sql.run("ALTER PROPERTY Event.start MAX '2020-10-25 02:30:00'", "ALTER PROPERTY Event.start MIN '5'")
+    check_bounds(accepted=["2020-10-25 02:30:00", "5"], refused=["2020-10-25 02:30:01", "4"])
+
+
+@pytest.mark.parametrize("zone", ["UTC"])
+@pytest.mark.parametrize("route", ["write", "transaction"])
+def test_temporary_id_replaces_links_but_not_text(site: Site, route: str) -> None:
+    new_id = RID(-1, -2)
+    text = str(new_id)
+    texts = {"note": text, "code": text, "tags": {text}, "nested": {text: [text]}}
+    links = {"me": new_id, "mixed": [new_id, text], "host": text}
+    operations = [create(texts | links, class_name="Event", temporary_id=new_id)]
+    if route == "write":
+        site.database.write(operations)
+    else:
+        site.database.run_transaction(lambda tx: tx.write(operations))
+    [event] = site.database.scan(class_name="Event")
+    assert {name: event[name] for name in texts} == texts
+    assert [event[name] for name in links] == [event.rid, [event.rid, text], event.rid]
+
+
+@pytest.mark.parametrize("zone", ["UTC"])
+@pytest.mark.parametrize("statement", ["DROP CLASS Address", "CREATE PROPERTY Address.city STRING"])
+def test_schema_statement_is_refused_in_a_replaced_database(
+    site: Site, statement: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site.sql.run("DROP PROPERTY Event.address")
+    alter_schema = AsyncRawClient.alter_schema
+
+    async def replace_and_alter(raw: AsyncRawClient, *arguments: Any, **options: Any) -> Any:
+        async with site.sql.cluster.connect(has_faults=False) as client:
+            await client.drop_database(NAME)
+            await (await client.create_database(NAME)).create_class("Address")
+        return await alter_schema(raw, *arguments, **options)
+
+    monkeypatch.setattr(AsyncRawClient, "alter_schema", replace_and_alter)
+    with pytest.raises(errors.DatabaseReplaced):
+        site.database.command(statement)
+    with site.sql.cluster.client() as client:
+        classes = client.raw.get_definition(NAME).classes
+    assert [list(definition.properties) for definition in classes if definition.name == "Address"] == [[]]
+
+
+@pytest.mark.parametrize("zone", ["UTC"])
+def test_concurrent_schema_statements_both_take_effect(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    alter_schema = AsyncRawClient.alter_schema
+    rivals = []
+
+    async def alter_after_rival(raw: AsyncRawClient, *arguments: Any, **options: Any) -> Any:
+        if rivals:
+            async with site.sql.cluster.connect(has_faults=False) as client:
+                await client.database(NAME).command(rivals.pop())
+        return await alter_schema(raw, *arguments, **options)
+
+    monkeypatch.setattr(AsyncRawClient, "alter_schema", alter_after_rival)
+    for statement, rival in (
+        ("ALTER PROPERTY Address.country MIN 2", "ALTER PROPERTY Address.country MAX 3"),
+        ("ALTER CLASS Address CUSTOM a=1", "ALTER CLASS Address CUSTOM b=2"),
+    ):
+        rivals.append(rival)
+        site.database.command(statement)
+    with site.sql.open_view() as view:
+        country = view.schema.find_property("Address", "country")
+        assert (country.min, country.max) == ("2", "3")
+        assert dict(view.schema.get_class("Address").custom_fields) == {"a": "1", "b": "2"}
+
+
+def test_schema_statement_works_below_level_6_and_on_a_node_of_0_7_0(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse_new_field(request: AlterSchemaRequest) -> None:
+        if request.database_id or any(change.alter_class.HasField("expected") for change in request.changes):
+            raise errors.InvalidRequest(detail="unknown field 4: the client is newer than this node")
+
+    with SqlDatabase() as sql:
+        sql.run("CREATE CLASS First")
+        monkeypatch.setattr("quiesce_node.api.databases.validate_alter_request", refuse_new_field)
+        sql.run("CREATE CLASS Second", "ALTER CLASS Second SUPERCLASS First", "INSERT INTO Second SET n = 1")
+        assert sql.query("SELECT n FROM First") == [{"n": 1}]
 
 
 @pytest.mark.parametrize("zone", ["UTC"])

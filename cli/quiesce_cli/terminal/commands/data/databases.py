@@ -153,9 +153,8 @@ def discard_import(output: Output, name: str, cluster: str) -> None:
     if is_new_database:
         client.drop_database(name)
     else:
-        client.raw.alter_schema(
-            name, [SchemaChange(discard_cluster=record_cluster.name) for record_cluster in unfinished]
-        )
+        changes = [SchemaChange(discard_cluster=record_cluster.name) for record_cluster in unfinished]
+        client.raw.alter_schema(name, changes, database_id=database.id)
     output.print_result({"name": name, "clusters": unfinished}, f"Unfinished import into `{name}` discarded.")
 
 
