@@ -1,7 +1,7 @@
 """Reads and replaces single fields of a body. The other fields are not decoded, and keep their exact text."""
 
 import functools
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -46,6 +46,26 @@ class BodyEditor:
         merge = _merge_cached_field_types if is_short else _merge_field_types
         if field_types := merge(tuple(fields), self._field_types, tuple(values), new_types):
             fields["@fieldTypes"] = field_types
+        return _encode_json(fields)
+
+
+class BodyTemplate:
+    """Repeats an edit that only added constant fields and changed type codes, on bodies with the same field names."""
+
+    __slots__ = ("_field_types", "_fields")
+
+    def __init__(self, edited: bytes, own_names: Container[str]) -> None:
+        fields = split_document(edited)
+        # A Raw is copied, because it would keep the whole body in memory.
+        self._field_types = fields.pop("@fieldTypes", msgspec.Raw()).copy()
+        self._fields = {name: None if name in own_names else text.copy() for name, text in fields.items()}
+
+    def fill(self, body: bytes) -> bytes:
+        """Return the body with the edit applied."""
+        fields = self._fields | split_document(body)
+        fields.pop("@fieldTypes", None)
+        if self._field_types:
+            fields["@fieldTypes"] = self._field_types
         return _encode_json(fields)
 
 

@@ -5,9 +5,10 @@ names, their JSON types and its type codes. A program writes few layouts, so eac
 """
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from datetime import date, datetime
 from decimal import Decimal
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -18,6 +19,9 @@ from quiesce.records.types import RID, Byte, Document, Float, LinkBag, LinkList,
 from quiesce.v1.databases_pb2 import PropertyDefinition
 from quiesce.v1.records_pb2 import RECORD_KIND_DOCUMENT, Operation
 
+if TYPE_CHECKING:
+    from quiesce.records.editing import BodyTemplate
+
 # For each type of property, the class of the values that are stored without conversion.
 _STORED_CLASSES: dict[str, type] = {
     "BOOLEAN": bool, "BYTE": Byte, "SHORT": Short, "INTEGER": int, "LONG": Long, "FLOAT": Float, "DOUBLE": float,
@@ -25,13 +29,16 @@ _STORED_CLASSES: dict[str, type] = {
     "LINKLIST": LinkList, "LINKSET": LinkSet, "LINKBAG": LinkBag, "LINKMAP": LinkMap,
     "EMBEDDED": Document, "EMBEDDEDLIST": list, "EMBEDDEDSET": set, "EMBEDDEDMAP": dict,
 }  # fmt: skip
+# Every integer fits these types, and has the same JSON in them.
+_WIDE_NUMBER_TYPES = ("LONG", "DECIMAL")
 _MAX_LAYOUTS = 256
 _MAX_LAYOUT_CHARACTERS = 10_000
 _decode_json_object = msgspec.json.Decoder(dict[str, Any]).decode
 
 
-class BodyPlan(NamedTuple):
-    """What completing a body involves."""
+@dataclass(slots=True)
+class BodyPlan:
+    """What completing the bodies of one layout involves."""
 
     class_name: str
     # The fields whose values may need to be converted.
@@ -40,6 +47,10 @@ class BodyPlan(NamedTuple):
     defaults: Sequence[PropertyDefinition]
     # As in SQL, a new record starts with its class and the properties that have a default.
     first_names: Sequence[str]
+    # Whether the conversions change only type codes, whatever the values are.
+    keeps_texts: bool
+    # Set by the completion of the first body, if all others can repeat its edit.
+    template: BodyTemplate | None = None
 
 
 # The plans by the position of their operation. None if only the index keys of an operation may change.
@@ -111,7 +122,11 @@ class OperationScreen:
         with_default = [name for name, declared in properties.items() if is_new and declared.HasField("default_value")]
         defaults = [properties[name] for name in with_default if name not in document]
         first_names = ("@class", *with_default) if with_default else ()
-        return BodyPlan(class_name, names, defaults, first_names) if names or defaults else None
+        keeps_texts = all(
+            type(document[name]) in (Byte, Short, int, Long) and properties[name].type.upper() in _WIDE_NUMBER_TYPES
+            for name in names
+        )
+        return BodyPlan(class_name, names, defaults, first_names, keeps_texts) if names or defaults else None
 
     def _is_stored_form(self, value: Any, declared: PropertyDefinition) -> bool:
         type_name = declared.type.upper()

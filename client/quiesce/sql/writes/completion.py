@@ -15,14 +15,14 @@ import msgspec
 from quiesce.errors import InvalidDocument, QuiesceError, StatementNotSupported, UnfitValue
 from quiesce.records import RID, Document, RawRecord, RecordKind
 from quiesce.records.dates import list_midnights
-from quiesce.records.editing import BodyEditor
+from quiesce.records.editing import BodyEditor, BodyTemplate
 from quiesce.records.schema import Schema
 from quiesce.records.screening import BodyPlan, IncompleteOperations
 from quiesce.sql.expressions.conversion import INTEGER_TYPES, is_collection, is_number, to_hashable
 from quiesce.sql.expressions.evaluation import EvaluationContext
 from quiesce.sql.expressions.link_cache import LinkCache, find_no_records
 from quiesce.sql.rows import SizeMeter
-from quiesce.sql.writes.properties import PropertyConverter, build_default_error
+from quiesce.sql.writes.properties import PropertyConverter, build_default_error, has_constant_default
 from quiesce.text import DAY_MS
 from quiesce.v1.records_pb2 import Operation, Update
 
@@ -37,6 +37,14 @@ def _is_lossy(type_name: str, value: Any) -> bool:
     if type_name == "BOOLEAN":
         return value not in (0, 1)
     return type_name in INTEGER_TYPES and math.isfinite(value) and value != int(value)
+
+
+def _encode_completed(editor: BodyEditor, values: dict[str, Any], plan: BodyPlan) -> bytes:
+    """Return the body with its converted values and defaults. If possible, keep the edit for similar bodies."""
+    body = editor.encode_with(values, plan.first_names)
+    if plan.keeps_texts and all(map(has_constant_default, plan.defaults)):
+        plan.template = BodyTemplate(body, editor.fields)
+    return body
 
 
 class _WaitingUpdate(NamedTuple):
@@ -112,7 +120,10 @@ class WriteCompletion:
         if operation.HasField("create"):
             create = operation.create
             if plan is not None:
-                create.body = self._complete_new_body(create.body, plan)
+                body = create.body
+                create.body = plan.template.fill(body) if plan.template else self._complete_new_body(body, plan)
+            if self._schema.time_zone_name == "UTC":
+                return
             if create.HasField("out_key"):
                 create.out_key.key = self._complete_key(create.out_key.index_name, create.out_key.key)
             if create.HasField("in_key"):
@@ -132,9 +143,12 @@ class WriteCompletion:
                 values[declared.name] = self._converter.compute_default(declared)
             except QuiesceError as error:
                 raise build_default_error(plan.class_name, declared, error) from None
-        return editor.encode_with(values, plan.first_names)
+        return _encode_completed(editor, values, plan)
 
     def _complete_update(self, position: int, update: Update, plan: BodyPlan) -> None:
+        if plan.template is not None:
+            update.body = plan.template.fill(update.body)
+            return
         editor = BodyEditor(update.body)
         owner = Document({"@class": plan.class_name})
         converted = {}
@@ -150,7 +164,7 @@ class WriteCompletion:
             rid = RID(update.cluster, update.position)
             self._waiting_updates[position] = _WaitingUpdate(rid, owner, editor, converted, unconverted)
         else:
-            update.body = editor.encode_with(converted)
+            update.body = _encode_completed(editor, converted, plan)
 
     def _convert_changes(self, owner: Document, name: str, value: Any, stored_value: Any) -> Any:
         """Convert the value of a field, except for the parts that its stored value already has."""
@@ -176,7 +190,7 @@ class WriteCompletion:
     def _complete_key(self, index_name: str, key: bytes) -> bytes:
         """Move each `date` in a key to midnight in the database's zone. The node reports an invalid key."""
         index = self._schema.indexes.get(index_name)
-        if index is None or self._schema.time_zone_name == "UTC":
+        if index is None:
             return key
         try:
             texts = list(map(bytes, _decode_key(key)))

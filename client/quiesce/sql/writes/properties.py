@@ -50,6 +50,7 @@ _COLLECTION_BUILDERS: dict[str, Callable[[list[Any]], Any]] = {
     "LINKBAG": lambda items: LinkBag(item for item in items if item is not None),
 }
 _MAP_CLASSES: dict[str, type[dict[str, Any]]] = {"EMBEDDEDMAP": dict, "LINKMAP": LinkMap}
+_SCALAR_TYPES_BY_NAME = {value_type.value: value_type for value_type in SCALAR_TYPES}
 # Limits nested defaults, because a class whose default embeds a document of the same class would recurse forever.
 _MAX_DEFAULT_DEPTH = 20
 _CONSTANT_DEFAULTS = {"null": None, "true": True, "false": False}
@@ -130,12 +131,13 @@ class PropertyConverter:
         if type_name == "EMBEDDED":
             fields = _require_map(value)
             return self._copy_document(fields, fields.get("@class") or linked_class or None)
-        if type_name not in SCALAR_TYPES or (type_name == "DOUBLE" and isinstance(value, RoundedDouble)):
+        scalar_type = _SCALAR_TYPES_BY_NAME.get(type_name)
+        if scalar_type is None or (type_name == "DOUBLE" and isinstance(value, RoundedDouble)):
             return self._copy_value(value)
         if self._keeps_scalar and not self._default_depth and self._keeps_scalar(type_name, value):
             return value
         zone = self._schema.time_zone
-        converted = convert(value, ValueType(type_name), zone)
+        converted = convert(value, scalar_type, zone)
         # As in OrientDB, a DATE is midnight in the database's zone. A Python `date` would be stored as midnight UTC.
         if type(converted) is date and zone is not UTC:
             return LocalMidnight.from_date(converted, zone)
@@ -205,6 +207,11 @@ def check_default(declared: PropertyDefinition, schema: Schema) -> None:
     links.compute_with_links(
         lambda: PropertyConverter(EvaluationContext(links, meter, schema)).compute_default(declared)
     )
+
+
+def has_constant_default(declared: PropertyDefinition) -> bool:
+    """Return whether a usable default has the same value in every document."""
+    return isinstance(_parse_default(declared.default_value, declared.type.upper()), Literal)
 
 
 def build_default_error(class_name: str, declared: PropertyDefinition, cause: QuiesceError) -> StatementNotSupported:

@@ -6,6 +6,7 @@ from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from random import Random
 from typing import Any
+from unittest.mock import create_autospec
 from zoneinfo import ZoneInfo, available_timezones
 
 import msgspec
@@ -15,8 +16,9 @@ from quiesce import Key, Record, create, create_edge, delete, errors, expect_fre
 from quiesce.client import Database
 from quiesce.client.raw import AsyncRawClient
 from quiesce.date_keys import measure_zone_offsets
-from quiesce.records import RID, Document, Float, Long, Short
+from quiesce.records import RID, Document, Float, Long, Short, encode_document
 from quiesce.records.dates import find_day, list_midnights
+from quiesce.sql.writes.properties import PropertyConverter
 from quiesce.text import DAY_MS
 from quiesce.v1.databases_pb2 import AlterSchemaRequest, ClassDefinition, PropertyDefinition, RecordCluster
 from quiesce.v1.databases_pb2 import Database as Definition
@@ -191,6 +193,34 @@ def test_record_is_converted_even_if_it_resembles_an_earlier_one(site: Site) -> 
     site.database.write([create({"size": size, "name": name}, class_name="Item") for size, name in values])
     stored = [(type(item["size"]).__name__, item["name"]) for item in site.database.scan(class_name="Item")]
     assert stored == [("float", "a"), ("float", "1"), ("float", "a"), ("float", "a"), ("NoneType", "true")] * 2
+
+
+@pytest.mark.parametrize("zone", ["UTC"])
+def test_only_the_first_of_similar_records_is_converted(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    database = site.database
+    site.sql.run(
+        *("CREATE CLASS Item", "CREATE PROPERTY Item.size LONG", "CREATE PROPERTY Item.fee DECIMAL"),
+        *("CREATE PROPERTY Item.state STRING (DEFAULT 'new')", "CREATE PROPERTY Item.owner STRING (DEFAULT 'none')"),
+    )
+    items = [
+        {"@class": "Item", "size": size, "price": size / 3, "owner": f"o{size}", "fee": -size} for size in range(4)
+    ]
+    for item in items:
+        database.command("INSERT INTO Item CONTENT ?", [item])
+    inserted = list(database.scan(class_name="Item"))
+
+    convert_field = create_autospec(PropertyConverter.convert_field, side_effect=PropertyConverter.convert_field)
+    monkeypatch.setattr(PropertyConverter, "convert_field", convert_field)
+    rids = [written.rid for written in database.write([create(item) for item in items])]
+    assert [database.get_one(rid).body for rid in rids] == [record.body for record in inserted]
+    database.write([update(rid, {**item, "size": 9}) for rid, item in zip(rids, items, strict=True)])
+    for rid, item in zip(rids, items, strict=True):
+        assert database.get_one(rid).body == encode_document({**item, "size": Long(9), "fee": Decimal(item["fee"])})
+    assert convert_field.call_count == 4
+
+    site.sql.run('CREATE PROPERTY Item.id STRING (DEFAULT "uuid()")')
+    written = database.write([create(item) for item in items])
+    assert len({database.get_one(item.rid)["id"] for item in written}) == len(items)
 
 
 @pytest.mark.parametrize("zone", ["UTC", "Europe/Rome", "Pacific/Honolulu"])
