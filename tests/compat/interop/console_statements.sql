@@ -123,7 +123,7 @@ create index Club.name UNIQUE;
 
 -- changes
 insert into Club set name = 'Roma', founded = '1927', members = 7, colours = ['red', 'yellow'], at = {"lat": 41.9, "lon": 12.5};
-insert into Club (name, founded) values ('Lazio', 1900), ('Juve', 1897.9);
+insert into Club (name, founded) values ('Lazio', 1900), ('Juve', 1897.0);
 insert into Club content {"name": "Milan", "extra": [1, "two", null], "map": {"a": {"b": 1}}, "ratio": 1.5};
 create vertex Club set name = 'Inter', members = 12;
 create vertex Club content {"name": "Napoli", "colours": ["azure", "azure"]};

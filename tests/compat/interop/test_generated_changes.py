@@ -80,7 +80,7 @@ class DatabasePair:
             return "failed in OrientDB", str(error), self.read_engine_records()
         after = self.read_engine_records()
         if statement is None:
-            return "refused", refusal, after
+            return "documented" if "a number would change" in refusal else "refused", refusal, after
         expected = describe_records(after, before)
         stored = describe_records(self.memory.read_all(), before)
         if get_returning(statement) is None:

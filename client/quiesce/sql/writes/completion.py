@@ -4,7 +4,6 @@ The client does this rather than the nodes, because a default such as `uuid()` i
 replicas must not depend on a time zone database.
 """
 
-import math
 import re
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
@@ -18,7 +17,7 @@ from quiesce.records.dates import list_midnights
 from quiesce.records.editing import BodyEditor, BodyTemplate
 from quiesce.records.schema import Schema
 from quiesce.records.screening import BodyPlan, IncompleteOperations
-from quiesce.sql.expressions.conversion import INTEGER_TYPES, is_collection, is_number, to_hashable
+from quiesce.sql.expressions.conversion import is_collection, to_hashable
 from quiesce.sql.expressions.evaluation import EvaluationContext
 from quiesce.sql.expressions.link_cache import LinkCache, find_no_records
 from quiesce.sql.rows import SizeMeter
@@ -30,13 +29,9 @@ _INTEGER = re.compile(rb"-?[0-9]{1,19}")
 _decode_key = msgspec.json.Decoder(list[msgspec.Raw]).decode
 
 
-def _is_lossy(type_name: str, value: Any) -> bool:
-    """Return whether SQL's conversion would lose a part of a value. Such a value is left for the node to refuse."""
-    if not is_number(value):
-        return isinstance(value, dict) or is_collection(value)
-    if type_name == "BOOLEAN":
-        return value not in (0, 1)
-    return type_name in INTEGER_TYPES and math.isfinite(value) and value != int(value)
+def _is_container(_type_name: str, value: Any) -> bool:
+    """Return whether a value is left for the node to refuse. SQL would unwrap it like the result of a subquery."""
+    return isinstance(value, dict) or is_collection(value)
 
 
 def _encode_completed(editor: BodyEditor, values: dict[str, Any], plan: BodyPlan) -> bytes:
@@ -74,7 +69,7 @@ class WriteCompletion:
         self._schema = schema
         meter = SizeMeter()
         self._context = EvaluationContext(LinkCache(find_no_records, meter), meter, schema)
-        self._converter = PropertyConverter(self._context, _is_lossy)
+        self._converter = PropertyConverter(self._context, _is_container)
         self._operations = list(operations)
         self._waiting_updates: dict[int, _WaitingUpdate] = {}
 
@@ -177,7 +172,7 @@ class WriteCompletion:
             return True
 
         def is_stored_scalar(type_name: str, scalar: Any) -> bool:
-            return (type_name, to_hashable(scalar)) in stored_scalars or _is_lossy(type_name, scalar)
+            return (type_name, to_hashable(scalar)) in stored_scalars or _is_container(type_name, scalar)
 
         with suppress(UnfitValue, StatementNotSupported):
             PropertyConverter(self._context, note_scalar).convert_field(owner, name, stored_value)

@@ -13,11 +13,13 @@ from quiesce.records.dates import LocalMidnight
 from quiesce.records.schema import Schema
 from quiesce.records.types import is_string
 from quiesce.sql.expressions.conversion import (
+    INTEGER_TYPES,
     SCALAR_TYPES,
     RoundedDouble,
     ValueType,
     convert,
     is_collection,
+    is_number,
     list_items,
     to_rid,
     to_text,
@@ -51,12 +53,21 @@ _COLLECTION_BUILDERS: dict[str, Callable[[list[Any]], Any]] = {
 }
 _MAP_CLASSES: dict[str, type[dict[str, Any]]] = {"EMBEDDEDMAP": dict, "LINKMAP": LinkMap}
 _SCALAR_TYPES_BY_NAME = {value_type.value: value_type for value_type in SCALAR_TYPES}
+# OrientDB silently stores 36 for 36.9 in these types, and true for 2.
+_EXACT_TYPES = frozenset((*INTEGER_TYPES, ValueType.BOOLEAN))
+_INEXACT_REMEDY = (
+    ", because a number would change. To accept that, convert it yourself, for example with `.asLong()` in SQL"
+)
 # Limits nested defaults, because a class whose default embeds a document of the same class would recurse forever.
 _MAX_DEFAULT_DEPTH = 20
 _CONSTANT_DEFAULTS = {"null": None, "true": True, "false": False}
 _NUMBER_DEFAULT = re.compile(r"([+-]?[0-9]{1,19})[lL]?|([+-]?[0-9]*\.?[0-9]+(?:[eE][+-]?[0-9]+)?)[fFdD]?")
 _COMPUTED_DEFAULT = re.compile(r"[A-Za-z_]\w*\(.*\).*|\(\s*select\b.*\)", re.IGNORECASE | re.DOTALL)
 _COLLECTION_DEFAULT = re.compile(r"\[.*\]|\{.*\}", re.DOTALL)
+
+
+class _InexactNumber(ValueError):
+    """A number could be converted, but would not keep its value."""
 
 
 def find_declared_property(container: Any, name: str, schema: Schema) -> PropertyDefinition | None:
@@ -93,10 +104,9 @@ class PropertyConverter:
             return self._copy_value(value)
         try:
             return self._convert_to_property(value, declared)
-        except ValueError:
-            raise _build_unfit_error(
-                value, f"{declared.type}, the type of property {document['@class']}.{name}"
-            ) from None
+        except ValueError as error:
+            target = f"{declared.type}, the type of property {document['@class']}.{name}"
+            raise _build_unfit_error(value, target, error) from None
 
     def convert_item(self, declared: PropertyDefinition | None, value: Any) -> Any:
         """Return the value to store in the list, set or map of a property."""
@@ -104,8 +114,8 @@ class PropertyConverter:
             return self._copy_value(value)
         try:
             return self._convert_to_item(value, declared)
-        except ValueError:
-            raise _build_unfit_error(value, f"an item of the {declared.type} property {declared.name}") from None
+        except ValueError as error:
+            raise _build_unfit_error(value, f"an item of the {declared.type} property {declared.name}", error) from None
 
     def _convert_to_property(self, value: Any, declared: PropertyDefinition) -> Any:
         type_name = declared.type.upper()
@@ -138,6 +148,9 @@ class PropertyConverter:
             return value
         zone = self._schema.time_zone
         converted = convert(value, scalar_type, zone)
+        # A default is exempt, because refusing it would block every new record.
+        if scalar_type in _EXACT_TYPES and not self._default_depth and _changes_number(value, converted):
+            raise _InexactNumber
         # As in OrientDB, a DATE is midnight in the database's zone. A Python `date` would be stored as midnight UTC.
         if type(converted) is date and zone is not UTC:
             return LocalMidnight.from_date(converted, zone)
@@ -191,8 +204,8 @@ class PropertyConverter:
         self._default_depth += 1
         try:
             converted = None if value is None else self._convert_to_property(value, declared)
-        except ValueError:
-            raise _build_unfit_error(value, declared.type) from None
+        except ValueError as error:
+            raise _build_unfit_error(value, declared.type, error) from None
         finally:
             self._default_depth -= 1
         if isinstance(expression, Literal) and not isinstance(converted, dict | list | set):
@@ -222,8 +235,16 @@ def build_default_error(class_name: str, declared: PropertyDefinition, cause: Qu
     )
 
 
-def _build_unfit_error(value: Any, target: str) -> UnfitValue:
-    return UnfitValue(detail=f"`{to_text(value)[:100]}` cannot be converted to {target}")
+def _build_unfit_error(value: Any, target: str, cause: ValueError) -> UnfitValue:
+    remedy = _INEXACT_REMEDY if isinstance(cause, _InexactNumber) else ""
+    return UnfitValue(detail=f"`{to_text(value)[:100]}` cannot be converted to {target}{remedy}")
+
+
+def _changes_number(value: Any, converted: int) -> bool:
+    """Return whether a conversion has changed a number, which may be the only value that a subquery returned."""
+    while isinstance(value, Document) or is_collection(value):
+        [value] = value.values() if isinstance(value, Document) else value
+    return is_number(value) and value != converted
 
 
 def _require_map(value: Any) -> Mapping[str, Any]:

@@ -177,13 +177,26 @@ def test_update_converts_new_values_as_sql_does(site: Site) -> None:
 
 
 @pytest.mark.parametrize("zone", ["UTC"])
-def test_python_refuses_a_value_that_its_conversion_would_change(site: Site) -> None:
+def test_all_routes_refuse_a_number_that_its_conversion_would_change(site: Site) -> None:
     database = site.database
-    [event] = database.write([create({"day": DAY}, class_name="Event")])
-    for fields in ({"guests": 36.9}, {"guests": "36.9"}, {"visits": Decimal("0.5")}, {"open": 2}, {"code": {"a": 1}}):
-        for operation in (create(fields, class_name="Event"), update(event.rid, {"@class": "Event", **fields})):
-            with pytest.raises((errors.ConstraintViolated, errors.UnfitValue), match=next(iter(fields))):
-                database.write([operation])
+    site.sql.run("CREATE PROPERTY Event.sizes EMBEDDEDLIST SHORT", "CREATE PROPERTY Event.rank INTEGER (DEFAULT 1.5)")
+    [event] = database.write([create({"day": DAY, "guests": 3}, class_name="Event")])
+    for fields in ({"guests": 36.9}, {"guests": "36.9"}, {"visits": Decimal("0.5")}, {"open": 2}, {"sizes": [1, 2.5]}):
+        for route in (site.write, site.write_in_transaction, site.insert):
+            with pytest.raises(errors.UnfitValue, match=next(iter(fields))):
+                route(fields)
+        with pytest.raises(AssertionError, match="cannot be converted"):
+            site.post(fields)
+        with pytest.raises(errors.UnfitValue, match=next(iter(fields))):
+            database.write([update(event.rid, {"@class": "Event", **fields})])
+    for assignment in ("guests = guests / 2", "guests += 0.5", "guests = (SELECT 0.5 AS half)"):
+        with pytest.raises(errors.UnfitValue, match=r"Event\.guests, because .*asLong"):
+            database.command(f"UPDATE Event SET {assignment}")
+    with pytest.raises(errors.ConstraintViolated, match="code"):
+        site.write({"code": {"a": 1}})
+
+    database.command("UPDATE Event SET guests = (guests / 2).asLong()")
+    assert [(event["guests"], event["rank"]) for event in database.scan(class_name="Event")] == [(1, 1)]
 
 
 @pytest.mark.parametrize("zone", ["UTC"])

@@ -67,7 +67,7 @@ def test_values_get_the_types_of_the_schema(memory: SqlDatabase) -> None:
     found = read_person(memory, "Ada")
     assert (found["age"], type(found["size"]), found["tags"]) == (36, Long, {"a", "b"})
     assert (type(found["at"]), found["friends"], type(found["friends"])) == (Document, {RID(6, 0)}, LinkSet)
-    memory.run("insert into Person (name, age) values ('Bob', 1.9), ('Cleo', null)")
+    memory.run("insert into Person (name, age) values ('Bob', 1.0), ('Cleo', null)")
     assert (read_person(memory, "Bob")["age"], read_person(memory, "Cleo")["age"]) == (1, None)
     with pytest.raises(UnfitValue):
         memory.run("insert into Person set age = 'old'")
