@@ -4,15 +4,17 @@ Such a DATE is stored as midnight in the database's zone. Python clients up to 0
 gRPC clients still may. Those records stay as they are, so one day can have several keys, which are called *twins*.
 
 The state machine must not use the time zone database, because replicas can have different versions of it. The leader
-therefore puts a summary of the zone, `ZoneOffsets`, into the log entry of each write.
+therefore puts the zone's offsets, `ZoneOffsets`, into the log entry of each write and schema change.
 """
 
+import bisect
 import itertools
-from collections.abc import Callable, Iterable, Mapping, Sequence
+import zlib
+from collections.abc import Callable
 from datetime import datetime, timedelta, tzinfo
 from functools import partial
-from types import MappingProxyType
-from typing import NamedTuple
+
+import msgspec
 
 from quiesce.caching import cache_once
 from quiesce.errors import InvalidRequest
@@ -21,56 +23,68 @@ from quiesce.records.dates import find_day, list_midnights
 from quiesce.records.schema import Schema, load_time_zone
 from quiesce.text import DAY_MS
 
-# No zone changes its offset before 1840, and the same rules repeat each year after 2100. None returns within two weeks.
-_SAMPLED_DAYS = range(-47_500, 47_500, 14)
-_OPEN_END_DAY = 10_000_000
-# The end of the year 9999. A bound with microseconds can be rounded beyond it.
-_LAST_MS = 253_402_300_799_999
-# This covers all twins of a key with five DATE fields.
+_DAY_S = DAY_MS // 1_000
+# No zone changes its offset before 1840. From 2100 on, its rules repeat with the calendar, every 400 years.
+_FIRST_S = -47_500 * _DAY_S
+_CYCLE_START_S = 47_500 * _DAY_S
+_CYCLE_S = 146_097 * _DAY_S
+# No zone returns to an offset within six days, or within four weeks under its final rules.
+_SAMPLED_TIMES_S = (
+    range(_FIRST_S, _CYCLE_START_S, 6 * _DAY_S),
+    range(_CYCLE_START_S, _CYCLE_START_S + _CYCLE_S + 30 * _DAY_S, 28 * _DAY_S),
+)
+# Midnight in UTC, and two local midnights if the clocks repeat it.
+_MAX_DAY_FORMS = 3
+# This covers all twins of a key with six DATE fields.
 _MAX_TWINS = 1_024
 
 
-class OffsetPeriod(NamedTuple):
-    """An offset from UTC, and the first and last day on which a zone has it at midnight."""
+class ZoneOffsets:
+    """The offsets from UTC that a time zone has at all times.
 
-    offset_ms: int
-    first_day: int
-    last_day: int
+    Attributes:
+        packed: compressed JSON, with a pair for each period: the seconds since the previous period began, or since
+            1970, and the offset in seconds. Most zones need a few hundred bytes.
+    """
 
-
-class ZoneOffsets(NamedTuple):
-    """The offsets of a time zone. They do not say when summer time begins, so midnight at either offset counts."""
-
-    periods: Sequence[OffsetPeriod]
-    # The offsets at selected local times, which are given in milliseconds as if they were in UTC.
-    exact_offsets: Mapping[int, int] = MappingProxyType({})
+    def __init__(self, packed: bytes) -> None:
+        self.packed = packed
+        periods = msgspec.json.decode(zlib.decompress(packed), type=list[tuple[int, int]])
+        self._offsets_s = [offset_s for _, offset_s in periods]
+        _, *changes_s = itertools.accumulate(distance_s for distance_s, _ in periods)
+        changes = list(zip(changes_s, itertools.pairwise(self._offsets_s), strict=True))
+        # The clocks skip or repeat the local times between the start and the end of a change.
+        self._change_starts_s = [time_s + min(offsets_s) for time_s, offsets_s in changes]
+        self._change_ends_s = [time_s + max(offsets_s) for time_s, offsets_s in changes]
 
     def list_instants(self, local_ms: int) -> list[int]:
-        """Return the times that a local time can mean. There is only one if its exact offset is known."""
-        if local_ms in self.exact_offsets:
-            return [local_ms - self.exact_offsets[local_ms]]
-        day = local_ms // DAY_MS
-        instants = [local_ms - offset_ms for offset_ms, first, last in self.periods if first <= day <= last]
-        return instants or [local_ms]
+        """Return the times that a local time means, as `list_midnights` does. It is given as if it were in UTC."""
+        local_s = local_ms // 1_000
+        listed_s = min(local_s, _CYCLE_START_S + (local_s - _CYCLE_START_S) % _CYCLE_S)
+        first_ms = local_ms - 1_000 * self._offsets_s[bisect.bisect_right(self._change_ends_s, listed_s)]
+        second_ms = local_ms - 1_000 * self._offsets_s[bisect.bisect_right(self._change_starts_s, listed_s)]
+        return [first_ms, second_ms] if first_ms < second_ms else [first_ms]
 
     def find_utc_midnight(self, time_ms: int) -> int:
         """Return midnight in UTC of the day of a stored DATE, which may have a time of day."""
         if time_ms % DAY_MS == 0:
             return time_ms
-        days = [
-            day
-            for offset_ms, first_day, last_day in self.periods
-            if first_day <= (day := (time_ms + offset_ms) // DAY_MS) <= last_day
-        ]
-        return max(days, default=time_ms // DAY_MS) * DAY_MS
+        day = time_ms // DAY_MS + 1
+        while time_ms < self.list_instants(day * DAY_MS)[0]:
+            day -= 1
+        return day * DAY_MS
 
     def list_forms(self, time_ms: int) -> list[int]:
         """Return all times that store the same DATE as `time_ms`. A time other than midnight has only itself."""
         utc_ms = self.find_utc_midnight(time_ms)
-        day = utc_ms // DAY_MS
-        midnights = [utc_ms - offset_ms for offset_ms, first, last in self.periods if first <= day <= last]
-        forms = list(dict.fromkeys([utc_ms, *midnights]))
+        forms = list(dict.fromkeys([utc_ms, *self.list_instants(utc_ms)]))
         return forms if time_ms in forms else [time_ms]
+
+
+@cache_once(64)
+def unpack_zone_offsets(packed: bytes | None) -> ZoneOffsets | None:
+    """Return the offsets whose `packed` form a command or the store contains, if it contains any."""
+    return ZoneOffsets(packed) if packed else None
 
 
 @cache_once(64)
@@ -84,36 +98,35 @@ def measure_zone_offsets(zone_name: str) -> ZoneOffsets | None:
         # SQL and the Python client report the zone. It must not block the writes of other clients.
         return None
 
-    def list_offsets(day: int) -> list[int]:
-        return [day * DAY_MS - midnight_ms for midnight_ms in list_midnights(zone, day)]
+    def find_offset_s(time_s: int) -> int:
+        return int((datetime.fromtimestamp(time_s, zone).utcoffset() or timedelta()).total_seconds())
 
-    days_by_offset = {offset_ms: [-_OPEN_END_DAY] for offset_ms in list_offsets(_SAMPLED_DAYS[0])}
-    samples = [(day, list_offsets(day)) for day in _SAMPLED_DAYS]
-    for (day, offsets), (next_day, next_offsets) in itertools.pairwise(samples):
-        if offsets != next_offsets:
-            for changing_day in range(day, next_day + 1):
-                for offset_ms in list_offsets(changing_day):
-                    days_by_offset.setdefault(offset_ms, []).append(changing_day)
-    for day, offsets in samples:
-        if day > _SAMPLED_DAYS[-1] - 365:
-            for offset_ms in offsets:
-                days_by_offset[offset_ms].append(_OPEN_END_DAY)
-    return ZoneOffsets([OffsetPeriod(offset_ms, days[0], days[-1]) for offset_ms, days in days_by_offset.items()])
+    start_s = _FIRST_S
+    periods = [(start_s, find_offset_s(start_s))]
 
+    def has_changed(time_s: int) -> bool:
+        return find_offset_s(time_s) != periods[-1][1]
 
-def measure_exact_offsets(zone: tzinfo, local_times_ms: Iterable[int]) -> dict[int, int]:
-    """Return the offset at each local time. As in SQL, a skipped or repeated time means the later instant."""
-    offsets = {}
-    for local_ms in local_times_ms:
-        local_time = datetime(1970, 1, 1) + timedelta(milliseconds=min(local_ms, _LAST_MS))  # noqa: DTZ001  local
-        offset = min(zone.utcoffset(local_time.replace(fold=fold)) or timedelta() for fold in (0, 1))
-        offsets[local_ms] = offset // timedelta(milliseconds=1)
-    return offsets
+    for previous_s, sampled_s in itertools.pairwise(itertools.chain(*_SAMPLED_TIMES_S)):
+        while has_changed(sampled_s):
+            times_s = range(max(start_s, previous_s), sampled_s + 1)
+            change_s = times_s[bisect.bisect_left(times_s, True, key=has_changed)]
+            periods.append((change_s - start_s, find_offset_s(change_s)))
+            start_s = change_s
+    return ZoneOffsets(zlib.compress(msgspec.json.encode(periods), 9))
 
 
 def has_twin_keys(index: IndexPlan, schema: Schema) -> bool:
     """Return whether an index can store one day under several keys."""
     return schema.time_zone_name != "UTC" and any(field.key_type == "DATE" for field in index.fields)
+
+
+def count_key_forms(index: IndexPlan, schema: Schema) -> int:
+    """Return how many keys may stand for one key of a unique index, at most. This bounds the cost of comparing them."""
+    if not index.unique or index.replaces_duplicates or not has_twin_keys(index, schema):
+        return 1
+    forms: int = _MAX_DAY_FORMS ** sum(field.key_type == "DATE" for field in index.fields)
+    return min(forms, _MAX_TWINS)
 
 
 def list_exact_twins(index: IndexPlan, key: bytes, schema: Schema) -> list[bytes]:

@@ -12,6 +12,7 @@ Obstacles mention record ids, properties and indexes, but never values, which th
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 
+from quiesce.date_keys import measure_zone_offsets
 from quiesce.errors import ConstraintViolated, InvalidDocument, RecoveryTooLarge
 from quiesce.indexing import build_index_entries, decode_key, plan_index
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, RECORD_BYTES, RECOVERY_KEY_HANDOVERS, STORED_KEYS_WORK
@@ -106,7 +107,7 @@ class DraftChecker:
         vertex.replace_bags(None if before is None else MutableVertex(before, graph))
         try:
             values = plan.read_fields(vertex.encode(None))[1]
-            zone = self._schema.measured_zone
+            zone = measure_zone_offsets(self._schema.time_zone_name)
             check_constraints(plan.constraints, values, plan.field_positions, zone)
         except ConstraintViolated as error:
             detail = "property `{property}` needs its edges in the same write, but the recovery takes several writes"
@@ -218,7 +219,7 @@ class DraftChecker:
             # No rule applies: there is no class, the class has no indexed or constrained fields, or this is a blob.
             return
         positions = class_rules.field_positions
-        zone = self._schema.measured_zone
+        zone = measure_zone_offsets(self._schema.time_zone_name)
         old_values = None if before is None else class_rules.read_fields(before.body)[1]
         new_values = None if after is None else class_rules.read_fields(after.body)[1]
 

@@ -9,7 +9,6 @@ from collections.abc import Mapping, Set
 from dataclasses import dataclass, field
 
 from quiesce.caching import cached_attribute
-from quiesce.date_keys import ZoneOffsets
 from quiesce.errors import EngineCluster
 from quiesce.indexing import IndexPlan, check_usable, is_updated_by_writes, plan_index
 from quiesce.records.schema import Schema
@@ -23,7 +22,6 @@ from quiesce_core.schema.constraints import (
     UnsupportedPattern,
     compile_constraints,
     list_unsupported_patterns,
-    measure_database_zone,
 )
 from quiesce_core.schema.security import NOTHING_CLOSED, SecurityClasses, find_security_classes
 from quiesce_core.schema.write_budget import ClassPrices
@@ -97,11 +95,6 @@ class CompiledSchema(Schema):
     def security(self) -> SecurityClasses:
         """OrientDB's security classes, which only administrators may use."""
         return find_security_classes(self)
-
-    @cached_attribute
-    def measured_zone(self) -> ZoneOffsets | None:
-        """The time zone as this machine knows it. The state machine must use the logged `Command.zone_offsets`."""
-        return measure_database_zone(self)
 
     @cached_attribute
     def version_floors(self) -> Mapping[int, VersionFloor]:

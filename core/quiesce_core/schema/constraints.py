@@ -9,10 +9,9 @@ from typing import Any
 
 from msgspec import UNSET, Raw
 
-from quiesce.date_keys import ZoneOffsets, measure_exact_offsets, measure_zone_offsets
+from quiesce.date_keys import ZoneOffsets
 from quiesce.errors import ConstraintViolated
 from quiesce.indexing import FLOATS, NOT_FINITE
-from quiesce.records.schema import Schema
 from quiesce.unicode import (
     build_digit_regex,
     build_space_regex,
@@ -43,8 +42,6 @@ _DATE = re.compile(
         digit=build_digit_regex(), space=build_space_regex()
     )
 )
-# Each write logs the offsets at the bounds of its database. This limits the size of that list.
-_MAX_EXACT_OFFSETS = 256
 
 
 class _LocalTime(Decimal):
@@ -73,14 +70,11 @@ class Constraint:
         return self.type in _DATES and (self.min is not None or self.max is not None)
 
     def apply_time_zone(self, zone: ZoneOffsets) -> Constraint:
-        """Return the constraint with its local times converted to instants.
-
-        The leader may have logged the zone before it knew a bound. The strictest offset then applies.
-        """
+        """Return the constraint with its local times converted to instants. As in SQL, the later one counts."""
         return replace(
             self,
-            min=Decimal(max(zone.list_instants(int(self.min)))) if isinstance(self.min, _LocalTime) else self.min,
-            max=Decimal(min(zone.list_instants(int(self.max)))) if isinstance(self.max, _LocalTime) else self.max,
+            min=Decimal(zone.list_instants(int(self.min))[-1]) if isinstance(self.min, _LocalTime) else self.min,
+            max=Decimal(zone.list_instants(int(self.max))[-1]) if isinstance(self.max, _LocalTime) else self.max,
         )
 
     def build_violation_error(self, detail: str) -> ConstraintViolated:
@@ -128,22 +122,6 @@ def compile_constraints(lineage: Sequence[ClassDefinition]) -> tuple[Constraint,
             if property_definition.name not in constraints:
                 constraints[property_definition.name] = _compile_constraint(definition.name, property_definition)
     return tuple(constraint for constraint in constraints.values() if not _is_unconstrained(constraint))
-
-
-def measure_database_zone(schema: Schema) -> ZoneOffsets | None:
-    """Read the offsets that `check_constraints` needs from this machine's time zone database. Return None for UTC."""
-    zone = measure_zone_offsets(schema.time_zone_name)
-    if zone is None:
-        return None
-    bounds = {
-        _parse_date_ms(text)
-        for definition in schema.definition.classes
-        for declared in definition.properties
-        if to_upper_case(declared.type) == "DATETIME"
-        for text in (declared.min, declared.max)
-    }
-    local_times_ms = sorted(bound for bound in bounds if bound is not None)[:_MAX_EXACT_OFFSETS]
-    return zone._replace(exact_offsets=measure_exact_offsets(schema.time_zone, local_times_ms))
 
 
 def find_bound_problem(

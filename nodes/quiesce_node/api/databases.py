@@ -83,6 +83,7 @@ class DatabasesService(databases_pb2_grpc.DatabasesServicer, database_recovery_p
 
         in_steps = False
         frees_space = False
+        zone_names = []
         # A stale view may not contain a new database yet, so let the state machine decide whether it exists.
         with (
             contextlib.suppress(UnknownDatabase),
@@ -90,10 +91,16 @@ class DatabasesService(databases_pb2_grpc.DatabasesServicer, database_recovery_p
         ):
             async with self._scheduler.run_inline(view):
                 in_steps = needs_stepwise_index_build(request, view)
-                frees_space = only_frees_space(request, view.get_schema(request.database))
+                schema = view.get_schema(request.database)
+                frees_space = only_frees_space(request, schema)
+                zone_names = [schema.time_zone_name]
 
         outcome = await self._proposals.propose(
-            timeout_s=timeout_s, frees_space=frees_space, alter_schema=request, builds_indexes_in_steps=in_steps
+            timeout_s=timeout_s,
+            frees_space=frees_space,
+            zone_names=zone_names,
+            alter_schema=request,
+            builds_indexes_in_steps=in_steps,
         )
         return _build_change_response(outcome.database, limit)
 

@@ -111,6 +111,6 @@ class WriteHandler:
             timeout_s=get_remaining_timeout_s(context),
             write_id=write_id,
             level=get_write_level(request),
-            local_schemas=self._reads.list_local_schemas([request]),
+            zone_names=self._reads.list_local_zones([request]),
         )
         return raise_on_failure(outcome).write

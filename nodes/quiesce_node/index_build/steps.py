@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 from tempfile import NamedTemporaryFile
 
+from quiesce.date_keys import count_key_forms
 from quiesce.errors import DuplicateKey, InvalidDocument
 from quiesce.indexing import plan_index
 from quiesce.internal.v1.peer_pb2 import BuildIndex, Failure
@@ -52,6 +53,8 @@ def iter_build_steps(
         DamagedStore, DiskFailed, OSError: the store cannot be read, or the sort file in `directory` cannot be written.
     """
     index = plan_index(schema.id, definition)
+    # The replicas look up all forms of each key, and other commands wait meanwhile.
+    step_bytes = max(step_bytes // count_key_forms(index, schema), 1)
     record_count = 0
     entry_count = 0
     build_step = partial(BuildIndex, database_id=schema.id, index_id=index.id)

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, NamedTuple
 
+from quiesce.date_keys import measure_zone_offsets
 from quiesce.errors import LevelTooLow, NotApplied, QuiesceError, build_error_from_reason
 from quiesce.internal.v1 import peer_pb2
 from quiesce.records.expectations import clear_expectations
@@ -22,7 +23,6 @@ from quiesce.text import clock_ms
 from quiesce.v1.access_pb2 import RIGHT_SECURITY
 from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
-from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import CALLER, USER_CALLS, check_not_revoked
 from quiesce_node.levels import (
@@ -179,7 +179,9 @@ class Proposer:
             await self.wait_for_earlier_leaders(timeout_s)
             check_not_revoked()
 
-    async def propose(self, *, timeout_s: float, frees_space: bool = False, **command: Any) -> peer_pb2.Outcome:
+    async def propose(
+        self, *, timeout_s: float, frees_space: bool = False, zone_names: Iterable[str] = (), **command: Any
+    ) -> peer_pb2.Outcome:
         """Propose one command, wait until it is applied, and return its outcome.
 
         Commands that need disk space are checked against the free space, and expensive user commands are paced.
@@ -187,6 +189,7 @@ class Proposer:
         Args:
             timeout_s: covers both the pacing delay and the wait for the outcome.
             frees_space: the command frees disk space, so it may use the reserve of a full disk.
+            zone_names: as in `propose_writes`.
             command: the fields of the `Command` message, for example `drop_database=request`.
 
         Raises:
@@ -195,7 +198,7 @@ class Proposer:
             DeadlineExceeded, OutcomeUnknown: the command may or may not take effect.
             QuiesceError: the state machine rejected the command.
         """
-        proposed = self._build_command(**command)
+        proposed = self._build_command(zone_names, **command)
         if proposed.HasField("alter_schema") and not checks_schema_expectations(self._level()):
             # An older member would skip the check, and so diverge.
             clear_expectations(proposed.alter_schema)
@@ -236,7 +239,7 @@ class Proposer:
         is_control: bool = False,
         write_id: WriteId | None = None,
         level: int = 0,
-        local_schemas: Iterable[CompiledSchema] = (),
+        zone_names: Iterable[str] = (),
     ) -> Sequence[peer_pb2.Outcome]:
         """Propose independent writes in one log entry, wait until they are applied, and return one outcome per write.
 
@@ -250,7 +253,7 @@ class Proposer:
             is_control: the cluster itself needs these writes, so they bypass pacing and the user's work limit.
             write_id: lets a retry find the pending proposal through `wait_for_write`, even after this call times out.
             level: the cluster level that the fields of the writes need.
-            local_schemas: the schemas of the databases that are not in UTC. See `quiesce.date_keys`.
+            zone_names: the time zones of the databases. See `quiesce.date_keys`.
 
         Raises:
             NotLeader, NoLeader, NodeOverloaded, DiskFull, LevelTooLow, PromotionCheckPending: nothing was proposed.
@@ -258,10 +261,7 @@ class Proposer:
         """
         if self.promotion_check.is_holding and not is_control:
             await self.promotion_check.wait_to_write(timeout_s)
-        header = self._build_command(level=level)
-        for schema in local_schemas:
-            if has_strict_values(self._level()):
-                _add_zone_offsets(header, schema)
+        header = self._build_command(zone_names, level=level)
         if level:
             self._check_level(header)
         elif header.closes_security or header.zone_offsets:
@@ -301,9 +301,12 @@ class Proposer:
         if (proposal := self._pending_writes.get(write_id)) is not None:
             await wait_for_proposal(proposal, timeout_s)
 
-    def _build_command(self, **fields: Any) -> peer_pb2.Command:
+    def _build_command(self, zone_names: Iterable[str], **fields: Any) -> peer_pb2.Command:
         """Build a command with the log time, plus the user and the wall-clock details that the change log needs."""
         command = peer_pb2.Command(time_ms=self.clock.now_ms(), **fields)
+        for zone_name in zone_names:
+            if has_strict_values(self._level()) and (zone := measure_zone_offsets(zone_name)):
+                command.zone_offsets[zone_name] = zone.packed
         # Set these even while the change log is off, because an in-flight command may turn it on.
         if (caller := CALLER.get()) is not None:
             command.user = caller.on_behalf_of or caller.name
@@ -322,16 +325,6 @@ class Proposer:
             command.clock_jumped = True
         self._clock_offset_ms = offset_ms
         return command
-
-
-def _add_zone_offsets(command: peer_pb2.Command, schema: CompiledSchema) -> None:
-    if (zone := schema.measured_zone) is None:
-        return
-    name = schema.time_zone_name
-    for offset_ms, first_day, last_day in zone.periods:
-        command.zone_offsets.add(zone=name, offset_ms=offset_ms, first_day=first_day, last_day=last_day)
-    for local_ms, offset_ms in zone.exact_offsets.items():
-        command.zone_offsets.add(zone=name, offset_ms=offset_ms, local_ms=local_ms)
 
 
 def raise_on_failure(outcome: peer_pb2.Outcome) -> peer_pb2.Outcome:

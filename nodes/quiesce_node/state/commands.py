@@ -17,7 +17,7 @@ import structlog
 from google.protobuf.message import EncodeError, Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
-from quiesce.date_keys import OffsetPeriod, ZoneOffsets
+from quiesce.date_keys import unpack_zone_offsets
 from quiesce.errors import (
     FINAL_OUTCOME_FIELD,
     InvalidRequest,
@@ -242,7 +242,7 @@ def _apply_write_command(working: WorkingState, command: Command, position: Comm
             outcome.write,
             budget=budget,
             strict_values=strict_values,
-            zone=_read_zone_offsets(command, schema.time_zone_name) if command.zone_offsets else None,
+            zone=unpack_zone_offsets(command.zone_offsets.get(schema.time_zone_name)) if command.zone_offsets else None,
             closes_security=command.closes_security,
         )
         if working.state.change_log is not None:
@@ -265,19 +265,6 @@ def _apply_write_command(working: WorkingState, command: Command, position: Comm
         working.sessions.store_outcome(request, encoded, outcome, working.state.log_time_ms)
         return _mark_final_if_outcome_query(request, outcome)
     return outcome
-
-
-def _read_zone_offsets(command: Command, zone_name: str) -> ZoneOffsets | None:
-    periods = []
-    exact_offsets = {}
-    for offset in command.zone_offsets:
-        if offset.zone != zone_name:
-            continue
-        if offset.HasField("local_ms"):
-            exact_offsets[offset.local_ms] = offset.offset_ms
-        else:
-            periods.append(OffsetPeriod(offset.offset_ms, offset.first_day, offset.last_day))
-    return ZoneOffsets(periods, exact_offsets) if periods else None
 
 
 def _mark_final_if_outcome_query(request: WriteRequest, stored_outcome: Outcome) -> Outcome:
@@ -309,6 +296,7 @@ def _dispatch_command(working: WorkingState, command: Command, kind: str | None,
             index,
             in_steps=command.builds_indexes_in_steps,
             closes_security=command.closes_security,
+            zone_offsets=command.zone_offsets,
         )
         return Outcome(database=database)
     if kind == "replace_definition":

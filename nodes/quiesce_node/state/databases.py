@@ -7,7 +7,9 @@ changes before they run, and to flush again immediately after a range deletion.
 """
 
 import copy
+from collections.abc import Mapping
 
+from quiesce.date_keys import ZoneOffsets, count_key_forms, unpack_zone_offsets
 from quiesce.errors import (
     DatabaseExists,
     DatabaseImporting,
@@ -227,7 +229,13 @@ def remove_database(working: WorkingState, schema: CompiledSchema) -> None:
 
 
 def alter_schema(
-    working: WorkingState, request: AlterSchemaRequest, log_index: int, *, in_steps: bool, closes_security: bool
+    working: WorkingState,
+    request: AlterSchemaRequest,
+    log_index: int,
+    *,
+    in_steps: bool,
+    closes_security: bool,
+    zone_offsets: Mapping[str, bytes],
 ) -> Database:
     """Apply a list of schema changes atomically, update the affected records and indexes, and return the definition.
 
@@ -265,6 +273,11 @@ def alter_schema(
     dropped_with_class = _check_dropped_classes(old_schema, request, nonempty_clusters & set(result.dropped_clusters))
     _check_no_dangling_edges(old_schema, new_schema, nonempty_clusters - dropped_with_class)
     migration = index_entries.plan_index_changes(old_schema, new_schema, nonempty_clusters, result.dropped_clusters)
+    # An import or a recovery must be able to bring back twins that existed together, and so must an undo.
+    if not new_schema.importing and (zone := unpack_zone_offsets(zone_offsets.get(new_schema.time_zone_name))):
+        growing = (index for index, _ in (*migration.fills, *migration.additions))
+        zones = {index.id: zone for index in growing if count_key_forms(index, new_schema) > 1}
+        migration = migration._replace(zones=zones)
 
     has_new_patterns = bool(list_new_patterns(request.changes))
     return _migrate_and_store(
@@ -339,8 +352,14 @@ def _migrate_and_store(
     indexing_budget = WriteBudget(enforced=True)
     indexing_budget.spent = spent
     _pay_for_existing_indexes(working, new_schema, migration, indexing_budget)
-    if in_steps or _find_unaffordable_index(working, new_schema, migration.fills, indexing_budget, checks_keys=True):
+    zones = migration.zones
+    if in_steps or _find_unaffordable_index(
+        working, new_schema, migration.fills, zones, indexing_budget, checks_keys=True
+    ):
         _mark_new_indexes_as_building(result)
+        for index, _ in migration.fills:
+            if index.id in zones:
+                working.pending.put(INDEXES, keys.build_zone_key(new_schema.id, index.id), zones[index.id].packed)
         migration = migration._replace(fills=[])
 
     _check_definition_size(working, result)
@@ -357,9 +376,11 @@ def _pay_for_existing_indexes(
     working: WorkingState, schema: CompiledSchema, migration: IndexMigration, budget: WriteBudget
 ) -> None:
     """Charge for the entries that existing indexes lose or gain. Raises InvalidSchemaChange if they cost too much."""
-    index = _find_unaffordable_index(working, schema, migration.removals, budget, checks_keys=False)
+    index = _find_unaffordable_index(working, schema, migration.removals, {}, budget, checks_keys=False)
     if index is None:
-        index = _find_unaffordable_index(working, schema, migration.additions, budget, checks_keys=True)
+        index = _find_unaffordable_index(
+            working, schema, migration.additions, migration.zones, budget, checks_keys=True
+        )
     if index is not None:
         raise InvalidSchemaChange(
             database=schema.name,
@@ -433,7 +454,13 @@ def _check_definition_work(old_schema: CompiledSchema, new_schema: CompiledSchem
 
 
 def _find_unaffordable_index(
-    working: WorkingState, schema: CompiledSchema, changes: IndexClusters, budget: WriteBudget, *, checks_keys: bool
+    working: WorkingState,
+    schema: CompiledSchema,
+    changes: IndexClusters,
+    zones: Mapping[int, ZoneOffsets],
+    budget: WriteBudget,
+    *,
+    checks_keys: bool,
 ) -> IndexPlan | None:
     """Charge `budget` for indexing the record clusters in `changes`. Return the index that exhausts it, or None."""
     engine = working.store.engine
@@ -443,7 +470,12 @@ def _find_unaffordable_index(
         rows = (
             row for cluster in clusters for row in engine.scan(RECORDS, *keys.get_cluster_range(schema.id, cluster))
         )
+        # Looking for a twin of a record's key costs about as much as indexing the record.
+        twin_count = count_key_forms(index, schema) - 1 if index.id in zones else 0
+        spent_before = budget.spent
         for _ in index_entries.pay_for_entries(schema, index, rows, budget, checks_keys=checks_keys):
+            budget.spent += (budget.spent - spent_before) * twin_count
+            spent_before = budget.spent
             if budget.spent > SCHEMA_CHANGE_WORK:
                 return index
     return None
@@ -466,7 +498,7 @@ def build_index_step(working: WorkingState, request: BuildIndex, log_index: int)
     pending = working.pending
     if request.complete:
         _finish_index_build(working, schema, definition.id, log_index, failure=None)
-        # Delete the build's bookkeeping: its progress key, and the tombstones left by concurrent writes.
+        # Delete the build's bookkeeping, such as its progress key and the tombstones left by concurrent writes.
         pending.deleted_ranges.append((INDEXES, *keys.get_build_range(schema.id, definition.id)))
         return
 
@@ -474,7 +506,9 @@ def build_index_step(working: WorkingState, request: BuildIndex, log_index: int)
         # This text is stored in the definition, which replicas compare, so it must not differ between versions.
         raise InvalidRequest(detail=f"a step has {len(request.keys)} keys, but {len(request.values)} values")
     entries = dict(zip(request.keys[:], request.values[:], strict=True))
-    changes = index_entries.reconcile_with_writes(working.store.engine, plan, entries) if entries else {}
+    engine = working.store.engine
+    zone = unpack_zone_offsets(engine.get(INDEXES, keys.build_zone_key(schema.id, plan.id)))
+    changes = index_entries.reconcile_with_writes(engine, plan, entries, zone) if entries else {}
     if plan.replaces_duplicates and working.state.change_log is not None:
         # The keys of a DICTIONARY index also go into the change log, so check now that they fit. An error here fails
         # the build. A later error would only fail this step, and the leader would retry it forever.
@@ -557,8 +591,7 @@ def migrate_data_to_schema(working: WorkingState, result: SchemaResult, migratio
     New indexes are filled directly in the store, where they stay invisible until the definition is written, and are
     cleared again on failure. Everything else becomes a pending change, which is flushed together with the definition.
     """
-    # Each is a list of (index, record clusters): new indexes, and existing indexes that gain or lose those clusters.
-    fills, additions, removals = migration
+    fills, additions, removals, zones = migration
     if not (fills or additions or removals or result.dropped_clusters or result.dropped_indexes):
         return
     engine = working.store.engine
@@ -573,9 +606,9 @@ def migrate_data_to_schema(working: WorkingState, result: SchemaResult, migratio
         for index, clusters in removals:
             index_entries.remove_clusters_from_index(engine, batch, database_id, index, clusters)
         for index, clusters in additions:
-            index_entries.add_clusters_to_index(engine, batch, database_id, index, clusters)
+            index_entries.add_clusters_to_index(engine, batch, database_id, index, clusters, zones.get(index.id))
         for index, clusters in fills:
-            index_entries.fill_new_index(engine, database_id, index, clusters)
+            index_entries.fill_new_index(engine, database_id, index, clusters, zones.get(index.id))
     except Exception:
         for index, _ in fills:
             index_entries.clear_index(engine, database_id, index.id)

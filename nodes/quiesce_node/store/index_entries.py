@@ -9,13 +9,14 @@ corrupt a DICTIONARY index, because a key that had already moved to another reco
 """
 
 import contextlib
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from decimal import Decimal, InvalidOperation
 from itertools import islice, starmap
 from typing import NamedTuple
 
 import msgspec
 
+from quiesce.date_keys import ZoneOffsets, list_twins
 from quiesce.errors import DuplicateKey, InvalidDocument, InvalidRequest
 from quiesce.indexing import (
     IndexPlan,
@@ -57,6 +58,8 @@ class IndexMigration(NamedTuple):
     additions: IndexClusters
     # Existing indexes, each with the record clusters that it no longer covers.
     removals: IndexClusters
+    # By index id: the time zone, if the index must refuse two forms of one DATE. See `quiesce.date_keys`.
+    zones: Mapping[int, ZoneOffsets] = {}
 
 
 def plan_index_changes(
@@ -97,7 +100,9 @@ def _pair_with_clusters(
     return pairs
 
 
-def fill_new_index(engine: Engine, database: int, index: IndexPlan, clusters: list[int]) -> None:
+def fill_new_index(
+    engine: Engine, database: int, index: IndexPlan, clusters: list[int], zone: ZoneOffsets | None
+) -> None:
     """Add the records in `clusters` to a new index, writing directly to the store.
 
     Raises:
@@ -105,14 +110,16 @@ def fill_new_index(engine: Engine, database: int, index: IndexPlan, clusters: li
         InvalidDocument: a value in a record does not match the index's key type.
     """
     for computed in compute_entries(engine, database, index, clusters):
-        entries = _select_entries_to_write(engine, index, computed, {})
+        entries = _select_entries_to_write(engine, index, computed, {}, zone)
         if entries:
             batch = engine.create_batch()
             engine.add_changes(batch, {INDEXES: entries})
             engine.write(batch)
 
 
-def add_clusters_to_index(engine: Engine, batch: Batch, database: int, index: IndexPlan, clusters: list[int]) -> None:
+def add_clusters_to_index(
+    engine: Engine, batch: Batch, database: int, index: IndexPlan, clusters: list[int], zone: ZoneOffsets | None
+) -> None:
     """Add the records in `clusters` to an existing index, as part of `batch`.
 
     Raises:
@@ -120,7 +127,7 @@ def add_clusters_to_index(engine: Engine, batch: Batch, database: int, index: In
     """
     claimed: dict[bytes, bytes] = {}
     for computed in compute_entries(engine, database, index, clusters):
-        engine.add_changes(batch, {INDEXES: _select_entries_to_write(engine, index, computed, claimed)})
+        engine.add_changes(batch, {INDEXES: _select_entries_to_write(engine, index, computed, claimed, zone)})
 
 
 def remove_clusters_from_index(
@@ -135,7 +142,9 @@ def remove_clusters_from_index(
             engine.add_changes(batch, {INDEXES: dict.fromkeys(starmap(keys.tombstone_key, computed), b"")})
 
 
-def reconcile_with_writes(engine: Engine, index: IndexPlan, entries: dict[bytes, bytes]) -> dict[bytes, bytes | None]:
+def reconcile_with_writes(
+    engine: Engine, index: IndexPlan, entries: dict[bytes, bytes], zone: ZoneOffsets | None
+) -> dict[bytes, bytes | None]:
     """Reconcile one batch of an online index build with the writes since its checkpoint. Return the changes to store.
 
     The build computes `entries` (a non-empty run of consecutive keys) from an old checkpoint, while writes keep
@@ -168,7 +177,26 @@ def reconcile_with_writes(engine: Engine, index: IndexPlan, entries: dict[bytes,
         rid = changes.pop(key, None)
         if rid is not None and rid != holder and not index.replaces_duplicates:
             raise build_duplicate_key_error(index, key, holder, rid)
+    if zone is not None:
+        added = {key: rid for key, rid in changes.items() if rid is not None}
+        _check_twin_keys(engine, index, added.items(), added, zone)
     return changes
+
+
+def _check_twin_keys(
+    engine: Engine,
+    index: IndexPlan,
+    added: Iterable[tuple[bytes, bytes]],
+    claimed: dict[bytes, bytes],
+    zone: ZoneOffsets,
+) -> None:
+    """Raise DuplicateKey if another record has a twin of an added key, in the store or among the `claimed` keys."""
+    claims = [(key, rid, twin) for key, rid in added for twin in list_twins(index, key, zone.list_forms)]
+    stored = _read_stored_values(engine, {twin for _, _, twin in claims})
+    for key, rid, twin in claims:
+        holder = claimed.get(twin) or stored[twin] or rid
+        if holder != rid:
+            raise build_duplicate_key_error(index, key, holder, rid)
 
 
 def _read_adjacent_keys(
@@ -239,7 +267,7 @@ def pay_for_entries(
 
 
 def _select_entries_to_write(
-    engine: Engine, index: IndexPlan, computed: IndexEntries, claimed: dict[bytes, bytes]
+    engine: Engine, index: IndexPlan, computed: IndexEntries, claimed: dict[bytes, bytes], zone: ZoneOffsets | None
 ) -> dict[bytes, bytes]:
     """Check a batch of computed index entries for duplicates, and return the entries that need to be written.
 
@@ -263,6 +291,8 @@ def _select_entries_to_write(
             holder = stored[key] or rid
         if holder != rid:
             raise build_duplicate_key_error(index, key, holder, rid)
+    if zone is not None:
+        _check_twin_keys(engine, index, computed, claimed, zone)
     return {key: claimed[key] for key, holder in stored.items() if holder is None}
 
 

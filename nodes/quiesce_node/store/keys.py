@@ -158,7 +158,7 @@ def get_index_range(database: int, index: int) -> tuple[bytes, bytes]:
 
 
 def get_build_range(database: int, index: int) -> tuple[bytes, bytes]:
-    """Return the range of the keys that exist only while an index is being built: its progress and its tombstones."""
+    """Return the range of the keys that exist only while an index is being built, such as its tombstones."""
     return progress_key(database, index), get_index_range(database, index)[1]
 
 
@@ -170,6 +170,11 @@ def is_index_entry(key: bytes) -> bool:
 def progress_key(database: int, index: int) -> bytes:
     """Return the key for the progress of an index build."""
     return INDEX.pack(database, index) + BUILD_TAG
+
+
+def build_zone_key(database: int, index: int) -> bytes:
+    """Return the key for the `ZoneOffsets` with which an index build compares DATEs. It follows all tombstones."""
+    return progress_key(database, index) + BUILD_TAG
 
 
 def tombstone_key(key: bytes, value: bytes) -> bytes:

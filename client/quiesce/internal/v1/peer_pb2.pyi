@@ -729,6 +729,26 @@ Global___LogEntry: _TypeAlias = LogEntry  # noqa: Y015
 class Command(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class ZoneOffsetsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.bytes
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.bytes = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     PROPOSAL_ID_FIELD_NUMBER: _builtins.int
     TIME_MS_FIELD_NUMBER: _builtins.int
     LEVEL_FIELD_NUMBER: _builtins.int
@@ -801,9 +821,9 @@ class Command(_message.Message):
     closes_security: _builtins.bool
     """The caller lacks RIGHT_SECURITY, so `write` and `alter_schema` fail if they touch a security class. Needs level 6."""
     @_builtins.property
-    def zone_offsets(self) -> _containers.RepeatedCompositeFieldContainer[Global___ZoneOffset]:
-        """For a write to a database outside UTC: the offsets of its time zone, as the leader knows them. With them, all stored
-        forms of a DATE count as one value. Needs level 6.
+    def zone_offsets(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
+        """For `write` and `alter_schema` outside UTC: the leader's offsets of a time zone, by its name, in the packed form of
+        `quiesce.date_keys.ZoneOffsets`. With them, all stored forms of a DATE count as one value. Needs level 6.
         """
 
     @_builtins.property
@@ -903,7 +923,7 @@ class Command(_message.Message):
         builds_indexes_in_steps: _builtins.bool = ...,
         session_owner: _builtins.str = ...,
         closes_security: _builtins.bool = ...,
-        zone_offsets: _abc.Iterable[Global___ZoneOffset] | None = ...,
+        zone_offsets: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
         open_session: _records_pb2.OpenSessionRequest | None = ...,
         write: _records_pb2.WriteRequest | None = ...,
         create_database: _databases_pb2.CreateDatabaseRequest | None = ...,
@@ -947,42 +967,6 @@ class Command(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType_command) -> _WhichOneofReturnType_command | None: ...
 
 Global___Command: _TypeAlias = Command  # noqa: Y015
-
-@_typing.final
-class ZoneOffset(_message.Message):
-    """An offset from UTC, and the first and last day since 1970 on which a time zone has it at midnight."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    ZONE_FIELD_NUMBER: _builtins.int
-    OFFSET_MS_FIELD_NUMBER: _builtins.int
-    FIRST_DAY_FIELD_NUMBER: _builtins.int
-    LAST_DAY_FIELD_NUMBER: _builtins.int
-    LOCAL_MS_FIELD_NUMBER: _builtins.int
-    zone: _builtins.str
-    offset_ms: _builtins.int
-    first_day: _builtins.int
-    last_day: _builtins.int
-    local_ms: _builtins.int
-    """If set, replaces the days: the zone has the offset at this local time, which is a bound of a DATETIME property."""
-    def __init__(
-        self,
-        *,
-        zone: _builtins.str = ...,
-        offset_ms: _builtins.int = ...,
-        first_day: _builtins.int = ...,
-        last_day: _builtins.int = ...,
-        local_ms: _builtins.int | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_local_ms", b"_local_ms", "local_ms", b"local_ms"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_local_ms", b"_local_ms", "first_day", b"first_day", "last_day", b"last_day", "local_ms", b"local_ms", "offset_ms", b"offset_ms", "zone", b"zone"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType__local_ms: _TypeAlias = _typing.Literal["local_ms"]  # noqa: Y015
-    _WhichOneofArgType__local_ms: _TypeAlias = _typing.Literal["_local_ms", b"_local_ms"]  # noqa: Y015
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__local_ms) -> _WhichOneofReturnType__local_ms | None: ...
-
-Global___ZoneOffset: _TypeAlias = ZoneOffset  # noqa: Y015
 
 @_typing.final
 class Membership(_message.Message):

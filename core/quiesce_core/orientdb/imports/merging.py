@@ -11,6 +11,7 @@ from dataclasses import dataclass
 import msgspec
 
 from quiesce.caching import cached_attribute
+from quiesce.date_keys import measure_zone_offsets
 from quiesce.errors import ConstraintViolated, InvalidDocument, MergeConflict
 from quiesce.records.schema import TIME_ZONE_SECTION, Schema
 from quiesce.unicode import to_lower_case
@@ -39,7 +40,7 @@ from quiesce_core.orientdb.record_text import ExportedRecord
 from quiesce_core.orientdb.survey import ExportSurvey
 from quiesce_core.schema.bodies import FieldReader, make_field_reader, validate_and_read_class
 from quiesce_core.schema.changes import change_schema, check_definition_size
-from quiesce_core.schema.constraints import Constraint, check_constraints, compile_constraints, measure_database_zone
+from quiesce_core.schema.constraints import Constraint, check_constraints, compile_constraints
 
 MAX_CONFLICTS_SHOWN = 5
 
@@ -96,7 +97,6 @@ class DatabaseMerge:
         self._target = target
         existing = Schema(target)
         self._existing = existing
-        self._zone = measure_database_zone(existing)
         self._max_cluster_id = max(existing.clusters, default=-1)
         self._new_classes = [definition for definition in survey.classes if not existing.find_class(definition.name)]
         file_indexes = (index.definition for index in survey.indexes)
@@ -203,7 +203,8 @@ class DatabaseMerge:
             validate_and_read_class(record.body, where)
             try:
                 _, values = rules.read_fields(record.body)
-                check_constraints(rules.constraints, values, rules.field_positions, self._zone)
+                zone = measure_zone_offsets(self._existing.time_zone_name)
+                check_constraints(rules.constraints, values, rules.field_positions, zone)
             except ConstraintViolated as error:
                 detail = "property `{property}` of class `{class_name}`: {detail}".format_map(error.fields)
                 raise InvalidDocument(where=where, detail=detail) from None

@@ -211,7 +211,7 @@ class FakeLog:
     async def wait_for_session(self, session_id: int, context: Context) -> None:
         pass
 
-    def list_local_schemas(self, _writes: object) -> set[object]:
+    def list_local_zones(self, _writes: object) -> set[str]:
         return set()
 
     def check_session_owner(self, request: WriteRequest) -> None:

@@ -187,7 +187,8 @@ async def test_only_a_large_index_is_built_in_steps(records: int, in_steps: bool
     leader: Any = FakeLeader(make_schema(0), records=records)
     request = db.AlterSchemaRequest(database="people", changes=[new_index("A", "k")])
     await DatabasesService(leader, leader, leader, mock.MagicMock()).AlterSchema(request, FakeContext())
-    assert leader.proposed == {"alter_schema": request, "builds_indexes_in_steps": in_steps, "frees_space": False}
+    expected = {"alter_schema": request, "builds_indexes_in_steps": in_steps, "frees_space": False}
+    assert leader.proposed == expected | {"zone_names": ["UTC"]}
 
 
 @pytest.mark.parametrize(
