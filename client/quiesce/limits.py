@@ -4,9 +4,9 @@ The limits bound the memory and time that one request or caller can consume. Eac
 says otherwise. The comments are published in docs/reference/internal-limits.md.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
-from quiesce.v1.records_pb2 import Operation
+from quiesce.v1.records_pb2 import LookupMatch, LookupRequest, Operation
 
 MEBIBYTE = 1 << 20
 
@@ -52,6 +52,8 @@ WINDOW_BYTES = 4 * MEBIBYTE
 MESSAGE_BYTES = 24 * MEBIBYTE
 # Record ids per `Get`, and keys per `Lookup`.
 GET_IDS = 10_000
+# Records per key of a `Lookup` that sets no limit.
+LOOKUP_LIMIT = 1_000
 # Ranges per `ReadRanges` request, and index entries per response.
 INDEX_RANGES = 1_000
 INDEX_PAGE_ENTRIES = 10_000
@@ -67,6 +69,8 @@ CLIENT_REQUESTS = 1_024
 BATCHED_RESPONSE_BYTES = 32 << 10
 # Total size of the records returned by one get. A lookup stops at this size, and marks its response as truncated.
 READ_RESPONSE_BYTES = 16 * MEBIBYTE
+# How far a server's responses to one call may be ahead of the client.
+READ_AHEAD_BYTES = 4 * MEBIBYTE
 # CPU seconds for a get, a lookup or a `ReadRanges` page. Reaching this limit has the same effect as the size limit.
 READ_CPU_S = 1
 # Lifetime of a view in seconds, even if it is in use, because an open view keeps deleted data on disk.
@@ -378,7 +382,7 @@ CHANNEL_OPTIONS: list[tuple[str, int]] = [
     # time out, which closes the connection. Keepalive pings do not, because they are only sent while nothing arrives.
     ("grpc.http2.bdp_probe", 0),
     # The fixed receive window of each call. It uses memory only while the caller reads more slowly than data arrives.
-    ("grpc.http2.lookahead_bytes", 4 * MEBIBYTE),
+    ("grpc.http2.lookahead_bytes", READ_AHEAD_BYTES),
     # Reconnect quickly when a server comes back. By default, the backoff grows to two minutes.
     ("grpc.initial_reconnect_backoff_ms", 100),
     # Despite its name, this is the timeout for one connection attempt: TCP, TLS and HTTP/2 together. It equals the time
@@ -439,3 +443,8 @@ def count_operations(batch: Sequence[Operation]) -> int:
             if operation.HasField("fill"):
                 count += max(0, len(operation.fill.bodies) - 1)
     return count
+
+
+def is_truncated_by_size(request: LookupRequest, matches: Iterable[LookupMatch]) -> bool:
+    """Return whether the size limit stopped a lookup before it reached the requested number of records."""
+    return any(match.truncated and len(match.records) < (request.limit or LOOKUP_LIMIT) for match in matches)

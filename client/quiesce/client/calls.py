@@ -21,18 +21,19 @@ from typing import TYPE_CHECKING, Any
 from google.protobuf.message import Message
 
 from quiesce import clocks
-from quiesce.client.connections import Connection, ConnectionPool, build_selector
+from quiesce.client.connections import Connection, ConnectionPool, build_selector, is_large
 from quiesce.client.discovery import Discovery
 from quiesce.client.retries import LOST_ATTEMPT, RetryState, is_server_lost, is_unanswered, to_routing_event
 from quiesce.client.routing import NodeNotLeading, NodeResponded, Router, RoutingTarget
 from quiesce.client.sites import PrimaryTracker
-from quiesce.client.watchdog import Probe, Watchdog
+from quiesce.client.watchdog import PROBE_INTERVAL_S, Probe, Watchdog
 from quiesce.durations import ELECTION_WAIT_S
 from quiesce.errors import (
     AwaitingRestore,
     ClusterAwaitsRestore,
     ClusterReplaced,
     LeaderUnreachable,
+    MaxResponseBytesExceeded,
     NoAnswer,
     NoLeader,
     NotApplied,
@@ -42,13 +43,13 @@ from quiesce.errors import (
     WrongCluster,
     wrap_errors_after_change,
 )
-from quiesce.limits import CLIENT_REQUESTS
+from quiesce.limits import CLIENT_REQUESTS, INDEX_PAGE_ENTRIES, MESSAGE_BYTES, READ_RESPONSE_BYTES, is_truncated_by_size
 from quiesce.records import arguments
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.credentials import Credentials
-from quiesce.rpc.method import Idempotency, RpcCall
+from quiesce.rpc.method import Idempotency, RpcCall, RpcMethod
 from quiesce.v1 import node_pb2
-from quiesce.v1.records_pb2 import READ_CONSISTENCY_LINEARIZABLE
+from quiesce.v1.records_pb2 import READ_CONSISTENCY_LINEARIZABLE, GetRequest, LookupRequest, ReadRangesRequest
 
 if TYPE_CHECKING:
     from grpc.aio import UnaryStreamMultiCallable, UnaryUnaryMultiCallable
@@ -62,6 +63,21 @@ _ADDRESS_REFUSALS = (WrongCluster, ClusterAwaitsRestore)
 # The fraction of its timeout that a call may spend waiting for a promotion. The rest is reserved for the new primary.
 _PROMOTION_WAIT_FRACTION = 0.8
 _STATUS_PROBE: Probe[node_pb2.NodeStatus] = Probe(build_selector(rpc.Node.GetStatus()), node_pb2.GetStatusRequest())
+
+type ReadRequest = GetRequest | LookupRequest | ReadRangesRequest
+# At 1 Mbit/s, this takes one probe interval.
+_MIN_UNARY_READ_BYTES = 128 << 10
+# Where possible, this is the method that lets concurrent reads share a call.
+_UNARY_READS: dict[type, Callable[[Connection], Any]] = {
+    GetRequest: lambda node: node.get,
+    LookupRequest: lambda node: node.lookup,
+    ReadRangesRequest: lambda node: node.records.ReadRanges,
+}
+_READ_METHODS: dict[type, RpcMethod[..., Any, Any]] = {
+    GetRequest: rpc.Records.Get,
+    LookupRequest: rpc.Records.Lookup,
+    ReadRangesRequest: rpc.Records.ReadRanges,
+}
 
 
 class CallDispatcher:
@@ -90,6 +106,7 @@ class CallDispatcher:
         self._slots = {target: asyncio.Semaphore(CLIENT_REQUESTS) for target in RoutingTarget}
         # The node that will receive the currently queued batch of reads.
         self._batch_address: str | None = None
+        self._unary_read_bytes = _MIN_UNARY_READ_BYTES
         self.connections.call_before_disconnect(self._leave_loop)
 
     def _follow_leader(self, address: str, leader: str) -> None:
@@ -173,6 +190,47 @@ class CallDispatcher:
                     return response
         finally:
             slots.release()
+
+    async def read_with_retries(self, request: ReadRequest, attempts: RetryState) -> Any:
+        """Send a get, a lookup or a range read to any serving node, and return its response.
+
+        Nothing shows that a unary response is arriving, and a probe waits behind it, so a large one on a slow link
+        would look like a frozen node. The unary call therefore allows only what the link is known to carry in time.
+        """
+        limit_bytes = request.max_response_bytes = self._unary_read_bytes
+        try:
+            response = await self.call_with_retries(_UNARY_READS[type(request)], request, attempts)
+            if (
+                isinstance(request, GetRequest)
+                or limit_bytes >= READ_RESPONSE_BYTES
+                or not _is_cut_off(request, response)
+            ):
+                return response
+        except MaxResponseBytesExceeded:
+            pass
+        finally:
+            if attempts.abandoned_count:
+                # The link may have become slower.
+                self._unary_read_bytes = _MIN_UNARY_READ_BYTES
+        return await self._read_as_stream(request, attempts)
+
+    async def _read_as_stream(self, request: ReadRequest, attempts: RetryState) -> Any:
+        """Receive a large response as a stream, which costs more CPU, but whose headers show that it is arriving."""
+        request.max_response_bytes = MESSAGE_BYTES
+        attempts.tried_in_round.clear()
+        method = _READ_METHODS[type(request)]
+        slots = self._slots[RoutingTarget.SERVING]
+        await _acquire_request_slot(slots, attempts)
+        started_s = clocks.monotonic()
+        try:
+            stream = self.stream_with_retries(lambda node: method.bind(node.channel, as_stream=True), request, attempts)
+            [response] = [response async for response in stream]
+        finally:
+            slots.release()
+        if is_large(response):
+            bytes_per_s = response.ByteSize() / max(clocks.monotonic() - started_s, 1e-6)
+            self._unary_read_bytes = min(max(int(bytes_per_s * PROBE_INTERVAL_S), _MIN_UNARY_READ_BYTES), MESSAGE_BYTES)
+        return response
 
     async def stream_with_retries[Request, Response](
         self,
@@ -344,6 +402,13 @@ class CallDispatcher:
             # If an attempt may have taken effect, the error must not claim that nothing was changed.
             with wrap_errors_after_change(LOST_ATTEMPT, has_changed=attempts.maybe_changed):
                 raise attempts.choose_final_error(error, now_s)
+
+
+def _is_cut_off(request: LookupRequest | ReadRangesRequest, response: Any) -> bool:
+    """Return whether a read may have stopped at the size that its request allows."""
+    if isinstance(request, LookupRequest):
+        return is_truncated_by_size(request, response.matches)
+    return bool(response.continue_after) and len(response.entries) < (request.limit or INDEX_PAGE_ENTRIES)
 
 
 def _knows_leader(status: node_pb2.NodeStatus) -> bool:

@@ -433,7 +433,7 @@ class ConnectionPool(ProcessLocal):
                 if response is grpc.aio.EOF:
                     return
                 affinity.responded_s = clocks.monotonic()
-                if affinity.responded_s - read_started_s >= _SLOW_RESPONSE_S and _is_large(response):
+                if affinity.responded_s - read_started_s >= _SLOW_RESPONSE_S and is_large(response):
                     await self.leave_to_download(connection)
                 yield cast("Response", response)
                 timeout_s = idle_timeout_s
@@ -560,7 +560,8 @@ class ConnectionPool(ProcessLocal):
             loop.run_until_complete(self._disconnect())
 
 
-def _is_large(response: Any) -> bool:
+def is_large(response: Any) -> bool:
+    """Return whether the time that a response took says something about the link's bandwidth."""
     size_bytes: int = response.ByteSize() if isinstance(response, Message) else len(response)
     return size_bytes >= _LARGE_RESPONSE_BYTES
 

@@ -13,7 +13,6 @@ from quiesce.client.results import AsyncScan, GetResult, LookupResult, WriteResu
 from quiesce.client.sql.options import StatementOptions
 from quiesce.client.value_rules import ValueRules
 from quiesce.client.watch import WatchEvent, build_watch_request, stream_events
-from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import RID, CommandResult, Record, Row, arguments, encode_key
 from quiesce.records.arguments import Duration, SqlParameters
 from quiesce.records.changes import WatchToken
@@ -157,7 +156,6 @@ class AsyncDatabase:
             consistency=to_read_consistency(stale),
             limit=limit,
             min_index=min_index,
-            max_response_bytes=MESSAGE_BYTES,
         )
         attempts = self._raw.calls.new_retry_state(
             "the lookup", Idempotency.READ_ONLY, self._raw.resolve_timeout(timeout)
@@ -165,7 +163,7 @@ class AsyncDatabase:
         if not stale:
             # A write whose call timed out or was cancelled must not take effect after this read.
             await self._raw.writes.wait_for_abandoned_writes(attempts)
-        response = await self._raw.calls.call_with_retries(lambda node: node.lookup, request, attempts)
+        response = await self._raw.calls.read_with_retries(request, attempts)
         result = LookupResult.from_proto(response)
         if digest := response.value_rules_digest:
             records = (record for matches in result for record in matches)

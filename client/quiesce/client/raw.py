@@ -12,7 +12,7 @@ from quiesce import clocks
 from quiesce.client import schema
 from quiesce.client.calls import CallDispatcher, fetch_pages
 from quiesce.client.results import WriteResult, scan_batches
-from quiesce.client.retries import LOST_ATTEMPT, RetryState, is_refusal_of_0_7_0
+from quiesce.client.retries import LOST_ATTEMPT, RetryState
 from quiesce.client.sql.options import StatementOptions
 from quiesce.client.watch import RawWatchEvent, build_watch_request, stream_raw_events
 from quiesce.client.writes import SessionWriter, check_batch
@@ -174,13 +174,13 @@ class AsyncRawClient:
             ],
             consistency=to_read_consistency(stale),
             min_index=min_index,
-            max_response_bytes=MESSAGE_BYTES,
         )
         attempts = self.calls.new_retry_state("the read", Idempotency.READ_ONLY, timeout_s)
         if not stale:
             # A write whose call timed out or was cancelled must not take effect after this read.
             await self.writes.wait_for_abandoned_writes(attempts)
-        return await self.calls.call_with_retries(lambda node: node.get, request, attempts)
+        response: records_pb2.GetResponse = await self.calls.read_with_retries(request, attempts)
+        return response
 
     def watch(self, database: str, *, after: str | None = None) -> AsyncGenerator[RawWatchEvent]:
         """Watch a database without decoding the changed records. Progress events are always included."""
@@ -273,7 +273,8 @@ class AsyncRawClient:
         try:
             database = await self.calls.call_leader(call, timeout_s, may_move=True)
         except InvalidRequest as error:
-            if not has_expectations(call.request) or not is_refusal_of_0_7_0(error):
+            # A node of 0.7.0 refuses the expectations as unknown fields. Any other cause recurs without them.
+            if not error.is_remote or not has_expectations(call.request):
                 raise
             clear_expectations(call.request)
             database = await self.calls.call_leader(call, timeout_s, may_move=True)
@@ -366,14 +367,12 @@ class AsyncRawClient:
         self.definitions.add(database, view.database, view.definition_digest)
         return view
 
-    async def read_without_view(self, select_method: Any, request: Any, options: StatementOptions) -> Any:
+    async def read_without_view(self, request: Any, options: StatementOptions) -> Any:
         """Send the request of a query that needs only one read, without opening a view."""
         request.consistency = to_read_consistency(options.stale)
         if options.min_index:
             request.MergeFrom(arguments.build_message(type(request), min_index=options.min_index))
-        return await self.calls.call_with_retries(
-            select_method, request, await self._settle_writes_before_query(options)
-        )
+        return await self.calls.read_with_retries(request, await self._settle_writes_before_query(options))
 
     async def _settle_writes_before_query(self, options: StatementOptions) -> RetryState:
         """Return the retry state for a query's first request, once this client's earlier writes are settled."""

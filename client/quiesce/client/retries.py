@@ -23,7 +23,6 @@ from quiesce.client.routing import (
 from quiesce.durations import SLOW_POLL_S, choose_pause_s
 from quiesce.errors import (
     DeadlineExceeded,
-    InvalidRequest,
     NoAnswer,
     NoLeader,
     NotApplied,
@@ -43,11 +42,6 @@ LOST_ATTEMPT = "An earlier attempt received no response and may have been applie
 MIN_ATTEMPT_S = 0.05
 # A `SharedTimer` looks at all of its items each time that it fires, so it pauses at least this long in between.
 _TIMER_RESOLUTION_S = 0.005
-
-
-def is_refusal_of_0_7_0(error: InvalidRequest) -> bool:
-    """Return whether a node has refused a field that it does not know. Only the text tells this from other errors."""
-    return "the client is newer than this node" in error.message()
 
 
 def is_unanswered(error: QuiesceError) -> bool:

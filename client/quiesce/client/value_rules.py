@@ -8,20 +8,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Iterable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from quiesce import clocks
 from quiesce.caching import load_in_task
 from quiesce.client.results import GetResult, WriteResult
-from quiesce.client.retries import is_refusal_of_0_7_0
 from quiesce.client.writes import check_operations
 from quiesce.errors import (
     UNCERTAIN_WRITE,
-    ClusterReplaced,
     DatabaseImporting,
     InvalidRequest,
-    ReadOnlyCluster,
     ReadTooLarge,
     StatementNotSupported,
     UnfitValue,
@@ -74,7 +71,7 @@ class ValueRules:
         """Complete the operations with the database's current rules, and apply them. Also return them as completed."""
         operations = arguments.check_list("operations", operations, "operations, such as [create(...)]")
         deadline_s = clocks.monotonic() + timeout_s
-        known = self._raw.definitions.get(self.name) or _WITHOUT_RULES
+        known = self._get_known()
         current_digest = None
         with note_interrupt(UNCERTAIN_WRITE):
             try:
@@ -89,14 +86,14 @@ class ValueRules:
                 # The rule that refuses the operations may no longer exist.
                 pass
             except InvalidRequest as error:
-                if not is_refusal_of_0_7_0(error):
+                # A node of 0.7.0 refuses the digest as an unknown field. Any other cause recurs without the digest.
+                if not error.is_remote:
                     raise
             else:
                 return result, completed
 
             # These rules were current during the call, so the write needs no digest, and changes cannot starve it.
-            with _refuse_write_if_replaced():
-                known = await self._load(current_digest, _compute_remaining_s(deadline_s))
+            known = await self._load(current_digest, _compute_remaining_s(deadline_s))
             completed = await self._complete(operations, known, deadline_s)
             return await self._raw.write(self.name, completed, timeout_s=_compute_remaining_s(deadline_s)), completed
 
@@ -110,8 +107,7 @@ class ValueRules:
         from quiesce.sql.writes.completion import WriteCompletion
 
         completion = WriteCompletion(known.schema, operations, incomplete)
-        with _refuse_write_if_replaced():
-            return completion.finish(await self._read_records(completion.needed_rids, deadline_s))
+        return completion.finish(await self._read_records(completion.needed_rids, deadline_s))
 
     async def _read_records(self, rids: Sequence[RID], deadline_s: float) -> list[RawRecord]:
         if not rids:
@@ -186,16 +182,6 @@ class ValueRules:
             async with asyncio.timeout(timeout_s):
                 return await load_in_task((raw, self.name, digest, stale), get_or_fetch)
         raise attempts.build_timeout_error()
-
-
-@contextlib.contextmanager
-def _refuse_write_if_replaced() -> Iterator[None]:
-    """Give a write its documented error if a replaced primary refuses one of the reads that complete it."""
-    try:
-        yield
-    except ClusterReplaced as error:
-        role = f"demoted, and the primary is now cluster {error.fields['successor_id']}"
-        raise ReadOnlyCluster(role=role) from error
 
 
 def _compute_remaining_s(deadline_s: float) -> float:

@@ -69,9 +69,12 @@ class RpcMethod[**Fields, RequestT: Message, ResponseT: Message]:
         """Build a call from an existing request message."""
         return RpcCall(self, request, self.idempotency)
 
-    def bind(self, channel: grpc.aio.Channel) -> Any:
-        """Return the gRPC callable for this method on a channel, like the one in a generated stub."""
-        create_callable: Any = channel.unary_stream if self.is_stream else channel.unary_unary
+    def bind(self, channel: grpc.aio.Channel, *, as_stream: bool = False) -> Any:
+        """Return the gRPC callable for this method on a channel, like the one in a generated stub.
+
+        With `as_stream`, a unary response is received as a stream of one message. The server sees no difference.
+        """
+        create_callable: Any = channel.unary_stream if self.is_stream or as_stream else channel.unary_unary
         if self.is_upload:
             create_callable = channel.stream_stream
         return create_callable(

@@ -26,7 +26,7 @@ from quiesce.errors import (
     Scope,
     build_error_from_reason,
 )
-from quiesce.limits import BATCHED_REQUESTS, BATCHED_RESPONSE_BYTES, OPEN_BATCHED_REQUESTS
+from quiesce.limits import BATCHED_REQUESTS, BATCHED_RESPONSE_BYTES, OPEN_BATCHED_REQUESTS, is_truncated_by_size
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.v1.records_pb2 import (
     READ_CONSISTENCY_LINEARIZABLE,
@@ -54,7 +54,6 @@ from quiesce_node.api.views import (
     ViewProvider,
     authorize_view,
     get_records,
-    is_truncated_by_size,
     look_up_keys,
 )
 from quiesce_node.api.writes import WriteHandler, is_control_write, may_use_reserve, needs_restore_right
@@ -307,7 +306,7 @@ class BatchExecutor:
                 # The entry is accepted on a full disk, or treated as a coordinator's, only if every write qualifies.
                 may_use_reserve=all(map(may_use_reserve, writes)),
                 is_control=all(map(is_control_write, writes)),
-                local_schemas=self._reads.list_local_schemas(writes),
+                zone_names=self._reads.list_local_zones(writes),
                 timeout_s=get_remaining_timeout_s(context),
             )
             for index, outcome in zip(encoded_writes, applied, strict=True):

@@ -30,10 +30,10 @@ from quiesce.errors import (
     ViewClosed,
 )
 from quiesce.internal.v1.peer_pb2 import Outcome
-from quiesce.limits import READ_RESPONSE_BYTES, VIEW_S
+from quiesce.limits import READ_RESPONSE_BYTES, VIEW_S, is_truncated_by_size
 from quiesce.records.changes import WatchToken
 from quiesce.v1 import changes_pb2, databases_pb2, records_pb2
-from quiesce_core.schema.compiled_schema import CompiledSchema
+from quiesce_core.base.cluster_role import build_read_only_error
 from quiesce_core.schema.security import NOTHING_CLOSED
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import CALLER, check_not_revoked, select_closed
@@ -50,7 +50,6 @@ from quiesce_node.state import ReplicatedState
 from quiesce_node.state.sessions import check_same_request
 from quiesce_node.store import StoreView
 from quiesce_node.store.engine import INDEXES, RECORDS
-from quiesce_node.store.view import LOOKUP_LIMIT
 
 ReadRequest = (
     records_pb2.GetRequest
@@ -148,19 +147,20 @@ class ViewProvider:
 
     def check_value_rules(self, request: records_pb2.WriteRequest) -> None:
         """Check that a client has completed a write with the current schema. Raises ValueRulesChanged otherwise."""
-        schema = self._state.store.state.databases.get(request.database)
+        state = self._state.store.state
+        schema = state.databases.get(request.database)
         if schema is not None and not schema.importing and schema.value_rules_digest != request.value_rules_digest:
+            # In these two cases the client could not read the schema, so it gets the refusal that its write would meet.
+            if state.replication.successor_id and schema.name != SYSTEM:
+                raise build_read_only_error(state.replication)
             if self._promotion_check.is_holding and schema.name != SYSTEM:
-                # The client could not read the schema now, and would only report a timeout.
                 raise build_pending_error()
             raise ValueRulesChanged(database=schema.name, digest=schema.value_rules_digest.hex())
 
-    def list_local_schemas(self, writes: Iterable[records_pb2.WriteRequest]) -> set[CompiledSchema]:
-        """Return the schemas of the databases that the writes go to, unless their time zone is UTC."""
+    def list_local_zones(self, writes: Iterable[records_pb2.WriteRequest]) -> set[str]:
+        """Return the time zones, other than UTC, of the databases that the writes go to."""
         databases = self._state.store.state.databases
-        return {
-            schema for write in writes if (schema := databases.get(write.database)) and schema.time_zone_name != "UTC"
-        }
+        return {schema.time_zone_name for write in writes if (schema := databases.get(write.database))} - {"UTC"}
 
     def find_stored_outcome(self, request: records_pb2.WriteRequest) -> Outcome | None:
         """Return the stored outcome of an already applied write, or None if the write must go through the log.
@@ -523,11 +523,6 @@ def look_up_keys(view: StoreView, request: records_pb2.LookupRequest, max_bytes:
         has_same_definition=bool(request.definition_digest),
         value_rules_digest=_find_local_rules_digest(view, request.database),
     )
-
-
-def is_truncated_by_size(request: records_pb2.LookupRequest, matches: Iterable[records_pb2.LookupMatch]) -> bool:
-    """Return whether the size limit stopped a lookup before it reached the requested number of records."""
-    return any(match.truncated and len(match.records) < (request.limit or LOOKUP_LIMIT) for match in matches)
 
 
 def get_online_database(view: StoreView, name: str) -> databases_pb2.Database:

@@ -96,6 +96,48 @@ def test_import_and_export_finish_through_a_slow_tunnel(
     assert len(json.loads(gzip.decompress(export.read_bytes()))["records"]) >= record_count
 
 
+@pytest.fixture(scope="module")
+def texts(cluster: Cluster) -> str:
+    """A database with 50 texts of 100 kB, each with a link to an author. A key of `Text.shelf` has 17 texts."""
+    with cluster.client() as client:
+        database = client.create_database("texts")
+        database.create_class("Author")
+        database.create_class("Text", properties={"shelf": "INTEGER"})
+        database.command("CREATE INDEX Text.shelf NOTUNIQUE")
+        authors = database.write([create({"name": "Ada"}, class_name="Author")] * 50)
+        for number, author in enumerate(authors):
+            text = {"shelf": number // 17, "text": os.urandom(50_000).hex(), "author": author.rid}
+            database.write([create(text, class_name="Text")])
+    return database.name
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("read", "count"),
+    [
+        ("texts.get(rids)", 17),
+        ("texts.lookup('Text.shelf', [[0]])[0]", 17),
+        ("texts.query('SELECT author.name, text FROM Text')", 50),
+    ],
+    ids=["get", "lookup", "links"],
+)
+def test_read_on_a_slow_link_fits_into_the_default_timeout(
+    cluster: Cluster, distant_host: IsolatedHost, texts: str, read: str, count: int
+) -> None:
+    """The records of the get and the lookup need 7 s. The links wait for up to 16 s behind the query's scan."""
+    with cluster.client() as client:
+        rids = [str(text.rid) for text in client.database(texts).lookup("Text.shelf", [[0]])[0]]
+    distant_host.line.bytes_per_s = 2e6 / 8
+    script = f"import quiesce; texts = quiesce.Client({cluster.addresses!r}).database({texts!r}); rids = {rids}"
+    result = subprocess.run(
+        [*distant_host.wrapper, sys.executable, "-c", f"{script}; print(len(list({read})))"],
+        capture_output=True,
+        text=True,
+        timeout=400,
+    )
+    assert result.stdout == f"{count}\n", result.stderr
+
+
 @pytest.mark.long
 @pytest.mark.promise("P28", fault="the client's link has a round trip of 600 ms")
 def test_commands_work_on_a_distant_link(cluster: Cluster, distant_host: IsolatedHost) -> None:

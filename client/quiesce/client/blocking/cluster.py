@@ -1544,6 +1544,6 @@ class RawClient(base.RawClientBase):
         """
         return super().open_view(database)
 
-    def read_without_view(self, select_method: Any, request: Any, options: StatementOptions) -> Any:
+    def read_without_view(self, request: Any, options: StatementOptions) -> Any:
         """Send the request of a query that needs only one read, without opening a view."""
-        return self._thread.run(self._async_client.read_without_view(select_method, request, options))
+        return self._thread.run(self._async_client.read_without_view(request, options))

@@ -8,7 +8,6 @@ Otherwise the query restarts with a view, which replaces the cached definition, 
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, NoReturn
 
-from quiesce.client.connections import Connection
 from quiesce.errors import QuiesceError
 from quiesce.sql.expressions.graph import GRAPH_FUNCTIONS
 from quiesce.sql.known_definitions import KnownDefinition
@@ -16,19 +15,12 @@ from quiesce.sql.rows import SqlRow
 from quiesce.sql.syntax import ClassTarget, FunctionCall, MemberAccess, MethodCall, RecordTarget, Select
 from quiesce.sql.variables import walk_syntax_tree
 from quiesce.unicode import to_lower_case
-from quiesce.v1.records_pb2 import GetRequest, LookupRequest, ReadRangesRequest
 
-# Sends a request to any serving node, with the method that its first argument selects, and returns the response.
-type Send = Callable[[Any, Any], Awaitable[Any]]
+# Sends a request to any serving node, and returns the response.
+type Send = Callable[[Any], Awaitable[Any]]
 # Rows are buffered until the query finishes, because a second read would force it to restart with a view.
 _MAX_ROWS = 1_000
 _MAX_ROW_BYTES = 4 << 20
-# The method for each kind of read. Where possible, it is the one that lets concurrent reads share a call.
-_METHODS: dict[type, Callable[[Connection], Any]] = {
-    GetRequest: lambda node: node.get,
-    LookupRequest: lambda node: node.lookup,
-    ReadRangesRequest: lambda node: node.records.ReadRanges,
-}
 
 
 class ViewNeeded(Exception):
@@ -60,7 +52,7 @@ async def send_single_read(send: Send, definition: KnownDefinition, request: Any
     """
     request.database = definition.schema.name
     request.definition_digest = definition.digest
-    response = await send(_METHODS[type(request)], request)
+    response = await send(request)
     if not response.has_same_definition:
         raise ViewNeeded
     return response

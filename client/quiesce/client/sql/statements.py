@@ -96,7 +96,7 @@ class StatementClient(Protocol):
     async def open_view(self, database: str, options: StatementOptions) -> NodeView:
         """Open a consistent view of a database."""
 
-    async def read_without_view(self, select_method: Any, request: Any, options: StatementOptions) -> Any:
+    async def read_without_view(self, request: Any, options: StatementOptions) -> Any:
         """Send the request of a query that needs only one read."""
 
 

@@ -5,24 +5,28 @@ from __future__ import annotations
 import asyncio
 import weakref
 from collections.abc import AsyncGenerator, Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from quiesce import clocks
 from quiesce.client.calls import CallDispatcher
-from quiesce.client.connections import Connection, build_selector
+from quiesce.client.connections import Connection, build_selector, is_large
 from quiesce.client.discovery import PROBES_PER_PROXY
 from quiesce.client.retries import RetryState, is_outcome_ambiguous
 from quiesce.client.sql.options import StatementOptions
 from quiesce.errors import QuiesceError, ServerOverloaded, StatementTimeout, ViewClosed, ViewMisrouted, ViewUnreachable
+from quiesce.limits import READ_AHEAD_BYTES
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.method import Idempotency
 from quiesce.tasks import ask_all, cancel_tasks
 from quiesce.v1 import records_pb2
 
 if TYPE_CHECKING:
+    from google.protobuf.message import Message
     from grpc.aio import UnaryStreamMultiCallable, UnaryUnaryMultiCallable
 
 _OPERATION = "the query"
+# A view can scan records and an index at the same time.
+_MAX_BACKLOG_BYTES = 2 * READ_AHEAD_BYTES
 
 
 class _PinnedRoute:
@@ -86,6 +90,9 @@ class NodeView:
         self._id = response.view
         # Why a read did not find the view. Later reads report it too, because it can be determined only once.
         self._missing_cause: QuiesceError | None = None
+        # How long a response may wait behind what the view's scans read ahead. It cannot take another connection,
+        # because a load balancer would lead that one to any node.
+        self._backlog_s = 0.0
 
     async def close(self) -> None:
         """Release the view on the node."""
@@ -130,6 +137,9 @@ class NodeView:
                 response = await self._options.run_before_deadline(lambda: anext(responses, None))
                 if response is None:
                     return
+                if is_large(message := cast("Message", response)):
+                    waited_s = clocks.monotonic() - attempts.started_s
+                    self._backlog_s = max(self._backlog_s, waited_s * _MAX_BACKLOG_BYTES / message.ByteSize())
                 yield response
                 attempts.started_s = clocks.monotonic()
         except StatementTimeout:
@@ -159,7 +169,8 @@ class NodeView:
     def _bind_request_to_view(self, request: Any) -> RetryState:
         request.database = self.database.name
         request.view = self._id
-        return self._calls.new_retry_state(_OPERATION, Idempotency.READ_ONLY, self._options.check_remaining_s())
+        timeout_s = self._options.check_remaining_s() or self._calls.timeout_s + self._backlog_s
+        return self._calls.new_retry_state(_OPERATION, Idempotency.READ_ONLY, timeout_s)
 
     async def _handle_read_error(self, attempts: RetryState, error: QuiesceError) -> QuiesceError:
         """Return the error to raise for a failed read. If the view was lost, store the cause in `end_error`."""

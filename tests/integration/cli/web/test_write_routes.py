@@ -25,10 +25,12 @@ from quiesce.v1.databases_pb2 import Database as Definition
 from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce.v1.records_pb2 import Create, Operation
 from quiesce_cli.web.server import WebServer
+from quiesce_node.api.views import ViewProvider
 from tests.support.cluster import InProcessCluster
 from tests.support.cluster.database import NAME, SqlDatabase
 from tests.support.cluster.log import InstantConsensus
 from tests.support.nodes import entries
+from tests.support.nodes.standby import demote
 from tests.support.tools.asgi import LOGGED_IN, AsgiResponse, send_request
 
 ZONES = ("UTC", "Europe/Rome", "Europe/London", "America/Sao_Paulo", "Pacific/Auckland", "Pacific/Honolulu")
@@ -377,6 +379,44 @@ def test_date_at_noon_does_not_collide_with_the_next_day(site: Site, zone: str) 
         site.write_as_old_client(datetime.combine(day - timedelta(days=1), time(12), ZoneInfo(zone)))
 
 
+@pytest.mark.parametrize("zone", ["Europe/Rome", "Europe/London", "America/New_York"])
+def test_date_in_the_last_hour_of_a_winter_day_stays_on_that_day(site: Site, zone: str) -> None:
+    site.sql.run("ALTER PROPERTY Event.day MAX '9000-01-01'")
+    for day in (date(2020, 1, 1), date(2020, 3, 7), date(8999, 12, 31)):
+        site.write({"day": day + timedelta(days=1)})
+        site.write_as_old_client(datetime.combine(day, time(23), ZoneInfo(zone)))
+    site.write_as_old_client(datetime.combine(date(9000, 1, 1), time(23), ZoneInfo(zone)))
+
+
+@pytest.mark.parametrize("in_steps", [False, True])
+@pytest.mark.parametrize("zone", ["Europe/Rome", "Pacific/Honolulu"])
+def test_unique_index_is_not_built_over_two_forms_of_a_day(
+    site: Site, in_steps: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("quiesce_node.api.databases.needs_stepwise_index_build", lambda *_: in_steps)
+    database = site.database
+    database.command("DROP INDEX Event.day")
+    for days in range(3):
+        site.write({"day": DAY + timedelta(days), "status": "old"})
+    old = site.write_as_old_client(DAY + timedelta(days=1))
+    for name, fields in {"byDay": "day", "byStatus": "status, day"}.items():
+        with pytest.raises(errors.DuplicateKey, match=old.rid):
+            database.command(f"CREATE INDEX {name} ON Event ({fields}) UNIQUE")
+    database.command("CREATE INDEX repeated ON Event (day) NOTUNIQUE")
+    database.write([delete(old.rid)])
+    database.command("CREATE INDEX single ON Event (day) UNIQUE")
+
+
+@pytest.mark.parametrize("zone", ["Europe/Rome"])
+def test_merge_does_not_add_another_form_of_a_day_to_a_unique_index(site: Site) -> None:
+    old = site.write_as_old_client(DAY)
+    site.sql.run("CREATE CLASS Fair EXTENDS Base", "CREATE PROPERTY Fair.day DATE")
+    site.database.write([create({"day": DAY}, class_name="Fair")])
+    # A merge publishes its records in the same way: their record clusters join the class of the index.
+    with pytest.raises(errors.DuplicateKey, match=old.rid):
+        site.database.command("ALTER CLASS Fair SUPERCLASS Event")
+
+
 @pytest.mark.parametrize("zone", ["Europe/Rome", "Europe/London", "America/Havana", "Pacific/Honolulu"])
 def test_date_of_an_old_client_collides_with_a_stored_local_midnight(site: Site) -> None:
     for day in (DAY, date(2020, 1, 2), date(1815, 12, 10)):
@@ -498,6 +538,26 @@ def test_schema_statement_works_below_level_6_and_on_a_node_of_0_7_0(monkeypatch
 
 
 @pytest.mark.parametrize("zone", ["UTC"])
+def test_large_reads_are_complete(site: Site) -> None:
+    """A new client's first large response does not fit into its unary call."""
+    site.sql.run("CREATE INDEX Event.code ON Event (code) NOTUNIQUE")
+    event = create({"code": "a", "text": "x" * 60_000}, class_name="Event")
+    site.sql.run("DROP INDEX Event.day")
+    rids = [written.rid for written in site.database.write([event] * 5)]
+    for read in (
+        lambda database: database.get(rids).values(),
+        lambda database: database.lookup("Event.code", [["a"]])[0],
+        lambda database: database.query("SELECT FROM Event WHERE code = 'a'"),
+        lambda database: database.query("SELECT FROM Event WHERE code >= 'a'"),
+    ):
+        with site.sql.cluster.client() as client:
+            database = client.database(NAME)
+            # A query needs no view once the client knows the schema.
+            list(database.query("SELECT FROM Address"))
+            assert [record.rid for record in read(database)] == rids
+
+
+@pytest.mark.parametrize("zone", ["UTC"])
 def test_create_follows_defaults_that_another_client_changes(site: Site) -> None:
     def create_address() -> Any:
         [written] = site.database.write([create({}, class_name="Address")])
@@ -521,14 +581,29 @@ async def test_only_a_changed_schema_makes_the_client_repeat_a_write() -> None:
     cluster.calls.clear()
     with pytest.raises(errors.InvalidRequest, match="kind"):
         await database.write([Operation(create=Create(class_name="Item", body=b"{}"))])
-    assert (cluster.calls["write"], cluster.calls["get_definition"]) == (1, 0)
+    with pytest.raises(errors.InvalidRequest, match="no operations"):
+        await database.write([])
+    # The node's refusal might be that of 0.7.0, so the first write is tried once more without the digest.
+    assert (cluster.calls["write"], cluster.calls["get_definition"]) == (3, 1)
 
 
-async def test_client_completes_a_write_for_a_node_of_0_7_0() -> None:
+async def test_replaced_primary_refuses_a_write_whose_client_lacks_the_schema() -> None:
+    cluster = InProcessCluster()
+    database = await cluster.async_client.create_database(NAME)
+    await database.create_class("Item", properties={"weight": "DOUBLE"})
+    cluster.apply(demote("successor"))
+    with pytest.raises(errors.ReadOnlyCluster, match="successor"):
+        await database.write([create({"weight": 1}, class_name="Item")])
+
+
+async def test_client_completes_a_write_for_a_node_of_0_7_0(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse_digest(*_: object) -> None:
+        raise errors.InvalidRequest(detail="unknown field 211")
+
     cluster = InProcessCluster()
     database = await cluster.async_client.create_database(NAME)
     await database.create_class("Item", properties={"name": "STRING"})
-    cluster.fail["write"] = [errors.InvalidRequest(detail="unknown field 211: the client is newer than this node")]
+    monkeypatch.setattr(ViewProvider, "check_value_rules", refuse_digest)
     [written] = await database.write([create({"name": 1}, class_name="Item")])
     assert (await database.get_one(written.rid))["name"] == "1"
 
@@ -542,7 +617,7 @@ async def test_client_completes_a_write_for_a_node_of_0_7_0() -> None:
 )
 def test_logged_offsets_agree_with_the_time_zone_database(name: str | None) -> None:
     # The second range has the day on which Samoa crossed the date line.
-    days = [*range(-200_000, 200_000, 4_999), *range(15_330, 15_345), *range(-50_000, 50_000, 293)]
+    days = [*range(-200_000, 2_900_000, 4_999), *range(15_330, 15_345), *range(-50_000, 50_000, 293)]
     for zone_name in [name] if name else available_timezones() - {"UTC"}:
         zone = ZoneInfo(zone_name)
         offsets = measure_zone_offsets(zone_name)
@@ -550,7 +625,7 @@ def test_logged_offsets_agree_with_the_time_zone_database(name: str | None) -> N
             for midnight_ms in list_midnights(zone, day):
                 if find_day(zone, midnight_ms) == day:
                     assert offsets.find_utc_midnight(midnight_ms) == day * DAY_MS, (zone, day)
-                    assert midnight_ms in offsets.list_forms(day * DAY_MS), (zone, day)
+            assert set(offsets.list_forms(day * DAY_MS)) == {day * DAY_MS, *list_midnights(zone, day)}, (zone, day)
 
 
 @pytest.mark.parametrize("type_name", ["STRING", "ANY"])
