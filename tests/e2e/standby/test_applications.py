@@ -14,7 +14,7 @@ from dev.harness.archiving import wait_until_restorable
 from dev.harness.cluster import Cluster
 from dev.harness.standby import read_newest_status, seed_standby, wait_for_standby
 from dev.harness.waiting import until
-from quiesce import Client, create
+from quiesce import Client, Coordinator, create
 from quiesce.errors import ClusterReplaced, OutcomeUnknown, ReadOnlyCluster
 from tests.support.e2e.people import DATABASE, contents
 from tests.support.e2e.shop import Shop
@@ -111,6 +111,8 @@ def test_clients_leave_a_hanging_primary_which_then_refuses_reads(primary: Clust
     both_sites = [primary.addresses, standby.addresses]
     with Client(both_sites, timeout=30, **primary.credentials) as application, connect(primary) as left_behind:
         write_number(application, 1)
+        application.users.create("web", roles=["reader"])
+        token = application.users.create_token("web").token
         events = left_behind.database(DATABASE).watch(progress=True)
         next(events)
         wait_for_standby(primary, standby)
@@ -132,6 +134,12 @@ def test_clients_leave_a_hanging_primary_which_then_refuses_reads(primary: Clust
         with pytest.raises(ClusterReplaced):
             contents(left_behind)
         assert contents(left_behind, stale=True)
+        # The new primary may have revoked a user's token.
+        with Client(primary.addresses, token=token) as user, pytest.raises(ClusterReplaced):
+            contents(user, stale=True)
+        primary.wait_for_coordinators()
+        with Coordinator(primary.coordinator_address, token=token) as user, pytest.raises(ClusterReplaced):
+            user.snapshot_records.get_history(DATABASE)
 
         # Its coordinator still works.
         wait_until_restorable(primary)
