@@ -1294,15 +1294,15 @@ class PromoteResponse(Model[standby_pb2.PromoteResponse], message=standby_pb2.Pr
         paused_policies: ``list[str]``. The policies that make no backups until they are resumed: those that were paused
             on the old primary, and those whose repository cannot be written. A staging standby resumes none.
         resumed_policies: ``list[str]``. The policies that this call has resumed.
-        policies: ``timedelta``. The time of the old primary's snapshot from which this call has loaded the policies, or
-            0.
+        policies_time: ``datetime | None``. The time of the old primary's snapshot from which this call has loaded the
+            policies, or None.
     """
 
     replication: Replication | None
     warnings: list[str]
     paused_policies: list[str]
     resumed_policies: list[str]
-    policies: timedelta
+    policies_time: datetime | None
 
 
 class ReadableSnapshot(Model[snapshot_records_pb2.ReadableSnapshot], message=snapshot_records_pb2.ReadableSnapshot):
@@ -1994,12 +1994,12 @@ class RevokedAccess(Model[node_pb2.RevokedAccess], message=node_pb2.RevokedAcces
 
     Attributes:
         users: ``list[UserRevocation]``. Sorted by name.
-        known_until: ``timedelta``. All revocations up to this time are included. 0 if none were looked for.
+        known_until: ``datetime | None``. All revocations up to this time are included. None if none were looked for.
         is_current: ``bool``. Whether the archive was read to its end without a gap.
     """
 
     users: list[UserRevocation]
-    known_until: timedelta
+    known_until: datetime | None
     is_current: bool
 
 

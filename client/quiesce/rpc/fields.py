@@ -18,7 +18,7 @@ TIMESTAMP_FIELDS = frozenset(
         "last_success_ms", "last_verified_ms", "log_time_ms", "next_ms", "recorded_ms", "since_ms", "sole_base_end_ms",
         "start_ms", "started_ms", "time_ms", "until_ms", "verified_ms", "written_ms",
         "checkpoint_log_time_ms", "clock_after_ms", "clock_before_ms", "sas_token_expires_ms", "finished_ms",
-        "store_replaced_ms", "protected_since_ms", "requested_ms",
+        "store_replaced_ms", "protected_since_ms", "requested_ms", "known_until_ms", "policies_ms",
     )
 )  # fmt: skip
 # The fields of these messages appear directly in their parent, so that callers write `policy.name`.
@@ -28,6 +28,7 @@ _RENAMED_FIELDS = {
     "Policy.drill": "drill_status",
     "Policy.next_ms": "next_run",
     "PolicyDrill.next_ms": "next_run",
+    "PromoteResponse.policies_ms": "policies_time",
     "StatementSummary.first_ms": "first_time",
     "StatementSummary.last_ms": "last_time",
 }
