@@ -110,13 +110,17 @@ def test_undo_moves_a_unique_date_back_to_utc_midnight(site: ArchivedSite, const
     assert read_documents(site) == before
 
 
-def test_undo_restores_a_date_beside_its_twin_and_on_its_bound(site: ArchivedSite) -> None:
+def test_undo_restores_a_date_beside_its_twin_and_on_its_bound(
+    site: ArchivedSite, monkeypatch: pytest.MonkeyPatch
+) -> None:
     add_unique_birthday(site)
     site.sql("ALTER PROPERTY Person.born MIN '2020-07-01'", f"UPDATE {ADA} SET born = '2020-07-01'")
-    # Only records that are older than the index can be twins.
     site.sql("DROP INDEX Person.born")
     site.write([update(CY, {**site.read(CY), "born": date(2020, 7, 1)})])
-    site.sql("CREATE INDEX Person.born ON Person (born) UNIQUE")
+    # A unique index accepts twins only below level 6, where the leader logs no time zone.
+    with monkeypatch.context() as patch:
+        patch.setattr("quiesce_node.serving.proposals.has_strict_values", lambda _: False)
+        site.sql("CREATE INDEX Person.born ON Person (born) UNIQUE")
     before = read_documents(site)
     for rid in (CY, ADA):
         site.undo(site.run(f"DELETE VERTEX {rid}"))
