@@ -468,7 +468,7 @@ def test_temporary_id_replaces_links_but_not_text(site: Site, route: str) -> Non
     new_id = RID(-1, -2)
     text = str(new_id)
     texts = {"note": text, "code": text, "tags": {text}, "nested": {text: [text]}}
-    links = {"me": new_id, "mixed": [new_id, text], "host": text}
+    links = {"me": new_id, "mixed": [new_id, text], "host": text, "status": new_id}
     operations = [create(texts | links, class_name="Event", temporary_id=new_id)]
     if route == "write":
         site.database.write(operations)
@@ -476,7 +476,7 @@ def test_temporary_id_replaces_links_but_not_text(site: Site, route: str) -> Non
         site.database.run_transaction(lambda tx: tx.write(operations))
     [event] = site.database.scan(class_name="Event")
     assert {name: event[name] for name in texts} == texts
-    assert [event[name] for name in links] == [event.rid, [event.rid, text], event.rid]
+    assert [event[name] for name in links] == [event.rid, [event.rid, text], event.rid, event.rid]
 
 
 @pytest.mark.parametrize("zone", ["UTC"])
