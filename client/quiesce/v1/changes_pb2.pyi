@@ -252,7 +252,9 @@ class Change(_message.Message):
 
     @_builtins.property
     def security_clusters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Those of `clusters` that belonged to OrientDB's security classes. Not present below cluster level 6."""
+        """The ids of the changed record clusters that belonged to OrientDB's security classes at the time of the write. A
+        watch omits their records unless the caller has RIGHT_SECURITY. Not present below cluster level 6.
+        """
 
     def __init__(
         self,

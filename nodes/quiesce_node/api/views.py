@@ -341,7 +341,7 @@ class OpenViews:
         view = await self._reads.open_view(
             request.consistency, timeout_s, request.min_index, for_user_data=request.database != SYSTEM
         )
-        return _authorize_or_close(view, request.database)
+        return authorize_view(view, request.database)
 
     def build_watch_token(self, view: StoreView) -> changes_pb2.WatchToken | None:
         """Return the token for watching all changes made after a view, or None if the change log is disabled."""
@@ -369,24 +369,16 @@ class OpenViews:
                 # This timeout has no deadline. `SharedView.close` triggers it to cancel the read.
                 async with asyncio.timeout(None) as scope:
                     view = await shared_view.share(_SCANNED_FAMILIES.get(type(request)), scope)
-                    yield _authorize_or_close(view, request.database)
+                    yield authorize_view(view, request.database)
             except TimeoutError:
                 raise ViewClosed(view=request.view, database=request.database) from None
 
 
-def authorize_view(view: StoreView, database: str) -> None:
-    """Limit a view to what the current caller may read in a database. Raises UnknownDatabase."""
-    security = view.get_schema(database).security
+def authorize_view(view: StoreView, database: str) -> StoreView:
+    """Limit a view to what the current caller may read in a database, and return it. This never raises."""
+    schema = view.databases.get(database)
+    security = NOTHING_CLOSED if schema is None else schema.security
     view.closed_classes = security if security is NOTHING_CLOSED else select_closed(security)
-
-
-def _authorize_or_close(view: StoreView, database: str) -> StoreView:
-    # Not `close_on_error`, because a context manager is too slow for every read.
-    try:
-        authorize_view(view, database)
-    except BaseException:
-        view.close()
-        raise
     return view
 
 

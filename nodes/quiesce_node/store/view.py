@@ -211,6 +211,11 @@ class StoreView:
         """Return a database with the counters of its record clusters."""
         return self.closed_classes.close_definition(self._build_database_with_counters(self.get_schema(name)))
 
+    @property
+    def databases(self) -> Mapping[str, CompiledSchema]:
+        """The compiled schemas by database name. Do not modify them."""
+        return self._state.databases
+
     def get_schema(self, name: str) -> CompiledSchema:
         """Return a database's compiled schema. Do not modify it."""
         schema = self._state.databases.get(name)

@@ -128,7 +128,7 @@ def _try_native_creates(
     if draft.strict_values and plan.unsupported_patterns:
         return False
     cluster = plan.default_cluster
-    draft.closed.check_cluster(cluster)
+    draft.closed_classes.check_cluster(cluster)
     first_position, record_count = write_set.get_counter(database_id, cluster)
     next_position = first_position + len(operations)
     # The general path also reports writes to OrientDB's internal record clusters, and running out of positions.
@@ -359,7 +359,7 @@ class _WriteApplier:
         if not schema.is_cluster_importing(cluster):
             raise DatabaseNotImporting(database=schema.name)
         schema.check_cluster_exportable(cluster)
-        self.draft.closed.check_cluster(cluster)
+        self.draft.closed_classes.check_cluster(cluster)
 
         positions, bodies, records = parse_bulk_load(schema.id, bulk_load)
         next_position, count = write_set.get_counter(schema.id, cluster)
@@ -530,7 +530,7 @@ class _WriteApplier:
         if self.schema.importing:
             raise DatabaseImporting(database=self.schema.name)
         plan = plan_index(
-            self.schema.id, self.schema.get_queryable_index(expect.free_key.index_name, self.draft.closed)
+            self.schema.id, self.schema.get_queryable_index(expect.free_key.index_name, self.draft.closed_classes)
         )
         if not plan.unique:
             raise InvalidRequest(detail=f"`free_key` requires a unique index, and index `{plan.name}` is not unique")
@@ -552,7 +552,7 @@ class _WriteApplier:
         if create.HasField("cluster") and schema.is_cluster_importing(create.cluster):
             raise UnknownRecordCluster(cluster=create.cluster, database=schema.name)
         cluster, plan = self._find_record_cluster(create)
-        self.draft.closed.check_cluster(cluster)
+        self.draft.closed_classes.check_cluster(cluster)
         if cluster in schema.engine_clusters:
             schema.check_cluster_exportable(cluster)
         return cluster, plan

@@ -36,7 +36,7 @@ class WriteDraft:
         self.budget = budget
         self.strict_values = strict_values
         # The security classes that this write must not touch. An import of a new database may write to them.
-        self.closed = schema.security if closes_security and not schema.importing else NOTHING_CLOSED
+        self.closed_classes = schema.security if closes_security and not schema.importing else NOTHING_CLOSED
         # Set if a DATE may be stored in several forms, which count as one value. See `quiesce.date_keys`.
         self._zone = zone
         # The unique keys whose twins `finish` must check.
@@ -88,7 +88,7 @@ class WriteDraft:
             raise DatabaseImporting(database=self.schema.name)
         if self.schema.get_cluster(cluster).importing:
             raise UnknownRecordCluster(cluster=cluster, database=self.schema.name)
-        self.closed.check_cluster(cluster)
+        self.closed_classes.check_cluster(cluster)
         key = RECORD.pack(self.schema.id, cluster, position)
         if read is None:
             read = self.write_set.get_record

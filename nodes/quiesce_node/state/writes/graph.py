@@ -275,7 +275,7 @@ class GraphWriter:
         draft = self._draft
         index = self._index_plans.get(index_name)
         if index is None:
-            definition = draft.schema.get_queryable_index(index_name, draft.closed)
+            definition = draft.schema.get_queryable_index(index_name, draft.closed_classes)
             # Called only to charge for the class, whose price includes compiling its index plans.
             draft.get_class_plan(definition.class_name)
             index = self._index_plans[index_name] = plan_index(draft.schema.id, definition)
@@ -339,7 +339,7 @@ class GraphWriter:
             for key in record_keys:
                 self._refuse_new_links(key[_DATABASE_BYTES:], plan)
             return
-        self._draft.closed.check_cluster(cluster)
+        self._draft.closed_classes.check_cluster(cluster)
         for values in self._draft.write_set.read_record_chunks(record_keys, _CHUNK_BYTES):
             chunk_bytes = sum(map(len, filter(None, values.values())))
             self._draft.budget.pay_for_graph_record(chunk_bytes, len(values))

@@ -181,7 +181,8 @@ def update_user(
     $ quiesce users update ada --role reader
 
     --role replaces all of the user's current roles, and --database replaces the user's current list of databases.
-    Each listed name is granted anew, so leave out a suspended one unless the user should get its new database.
+    The user gets access to the databases that have these names now. If a grant is suspended, list its name only if
+    the user should have access to the new database with that name.
     """
     if databases and all_databases:
         raise click.UsageError("--database and --all-databases cannot be used together.")
