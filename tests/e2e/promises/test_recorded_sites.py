@@ -4,6 +4,7 @@ These tests fail if a format changes without a reader for the old one. Add the r
 Every certificate and authority of a site has expired, so the tests take the steps that the guides give for that.
 """
 
+import asyncio
 import json
 import shutil
 import socket
@@ -22,10 +23,13 @@ from dev.harness.waiting import until
 from quiesce import Client, ConstraintViolated, Coordinator, DuplicateKey, NotAllowed, NotAuthenticated
 from quiesce.contexts import read_contexts
 from quiesce.errors import FileUnusable, LogInFailed
+from quiesce_coordinator.repositories.known_repositories import KnownRepositories
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.key_files import KeyFile, read_kit
 from quiesce_core.repository.markers import read_member_addresses
 from quiesce_core.repository.repository import Repository
+from quiesce_core.server.daemon_certificate import DaemonCertificate
+from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_node.levels import LEVEL
 from tests.compat.upgrade import site_client
 from tests.compat.upgrade.site_files import (
@@ -139,6 +143,22 @@ def check_users(site: Site, client: Client, expected: Expected) -> None:
             list(application.database("shop").scan(class_name="Sample"))
 
 
+def check_remembered_repositories(site: Site, expected: Expected) -> None:
+    """Check what a coordinator would expect at the recorded paths. At their new paths, it accepts any id."""
+    recorded_site = Site(Path(expected["root"]), site.subnet)
+    locations = {"default": str(recorded_site.repository), "offsite": str(recorded_site.offsite)}
+    credentials = DaemonCertificate(site.authority / "coordinator-1").credentials
+
+    async def read_protection() -> dict[str, Any]:
+        async with DaemonClient(site.node_addresses, credentials, timeout=120) as client:
+            known = KnownRepositories(client, locations, {})
+            await known.load()
+        return {name: known.get_expected_protection(location)._asdict() for name, location in locations.items()}
+
+    recorded = {name: status["protection"] for name, status in expected["repositories"].items()}
+    assert_preserved(asyncio.run(read_protection()), recorded)
+
+
 def check_policies(site: Site, coordinator: Coordinator, policy_file: Path, expected: Expected) -> None:
     assert_preserved(site_client.read_policies(coordinator), expected["policies"])
     changes = run_json(site, "policies", "apply", f"--file={policy_file}", "--dry-run")["changes"]
@@ -228,6 +248,7 @@ def test_site_starts_from_its_directories(version: str, tmp_path: Path) -> None:
             assert_preserved(site_client.read_audit_log(client), expected["audit_log"])
             check_data(client, expected["data"])
             check_users(site, client, expected)
+            check_remembered_repositories(site, expected)
             until(lambda: client.admin.members().proto.level.level == LEVEL, 30, "the cluster level rises")
         check_contexts(site, version)
 
@@ -236,13 +257,8 @@ def test_site_starts_from_its_directories(version: str, tmp_path: Path) -> None:
             check_policies(site, coordinator, site.policy_file, expected)
             assert [policy.proto.spec.name for policy in coordinator.policies.list() if policy.paused] == ["types"]
             assert_preserved(site_client.read_jobs(coordinator), expected["jobs"])
-            # The repositories are at new paths, where the cluster remembers each one only when it first uses it.
-            until(
-                lambda: all(status.proto.expected.id for status in coordinator.snapshots.list_repositories()),
-                60,
-                "the cluster remembers both repositories",
-            )
-            assert_preserved(site_client.read_repositories(coordinator), expected["repositories"])
+            for name, status in site_client.read_repositories(coordinator).items():
+                assert status["kits_written_ms"] == expected["repositories"][name]["kits_written_ms"]
             check_new_backup(site, coordinator, expected)
         run(site, "users", "audit", "--verify")
     assert not list(tmp_path.glob("data-*/repair.json"))
