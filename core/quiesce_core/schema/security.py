@@ -18,7 +18,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from quiesce.errors import SecurityClassClosed
+from quiesce.errors import DuplicateKey, SecurityClassClosed
 from quiesce.records.schema import Schema
 from quiesce.unicode import to_lower_case
 from quiesce.v1.databases_pb2 import Database, IndexDefinition
@@ -80,18 +80,34 @@ class SecurityClasses:
             redacted.build.fields[name] = HIDDEN_FROM_OTHERS
         return redacted
 
+    def hide_key_holder(self, error: DuplicateKey) -> DuplicateKey:
+        """Return the error without the id of a closed record, which would tell whose key the caller has guessed."""
+        prefixes = tuple(f"#{cluster}:" for cluster in self.clusters)
+        hidden_names = [name for name in ("rid", "other") if error.fields[name].startswith(prefixes)]
+        return error.with_fields(**dict.fromkeys(hidden_names, HIDDEN_FROM_OTHERS))
+
 
 NOTHING_CLOSED: Final = SecurityClasses()
 
 
+def is_security_cluster_name(name: str) -> bool:
+    """Return whether a record cluster with this name is closed even if it has no class."""
+    return _CLUSTER_NAME.fullmatch(to_lower_case(name)) is not None
+
+
+def collect_security_names(schema: Schema) -> set[str]:
+    """Return the lower-case names of a schema's security classes."""
+    names = set(SECURITY_BASE_CLASSES & schema.classes.keys())
+    return names | schema.collect_descendants(names)
+
+
 def find_security_classes(schema: Schema) -> SecurityClasses:
     """Return the security classes of a schema. `CompiledSchema.security` caches the result."""
-    names = set(SECURITY_BASE_CLASSES & schema.classes.keys())
-    names |= schema.collect_descendants(names)
+    names = collect_security_names(schema)
     definitions = [schema.classes[name] for name in sorted(names)]
     clusters = {cluster: definition.name for definition in definitions for cluster in definition.cluster_ids}
     for cluster in schema.clusters.keys() - schema.owners.keys():
-        if _CLUSTER_NAME.fullmatch(to_lower_case(schema.clusters[cluster].name)):
+        if is_security_cluster_name(schema.clusters[cluster].name):
             clusters[cluster] = schema.clusters[cluster].name
     if any(schema.clusters[cluster].importing for cluster in clusters.keys() & schema.clusters.keys()):
         # A merge that loads users may also load their subclasses, which are only defined when it is published.

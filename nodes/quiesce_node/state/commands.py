@@ -20,6 +20,7 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 from quiesce.date_keys import unpack_zone_offsets
 from quiesce.errors import (
     FINAL_OUTCOME_FIELD,
+    DuplicateKey,
     InvalidRequest,
     LastAdministrator,
     LeaseInUse,
@@ -138,7 +139,7 @@ def apply_command(working: WorkingState, command: Command, position: CommandPosi
     except QuiesceError as error:
         if error.scope is Scope.NODE:
             raise
-        return to_failure_outcome(error)
+        return _build_refusal(working, command, error)
 
 
 def _list_changed_databases(command: Command) -> list[str]:
@@ -153,6 +154,14 @@ def _list_changed_databases(command: Command) -> list[str]:
         command.publish_recovered.new_name,
     )
     return [name for name in names if name]
+
+
+def _build_refusal(working: WorkingState, command: Command, error: QuiesceError) -> Outcome:
+    """Convert a command's error to a failed `Outcome`, without what its user must not see."""
+    schema = working.state.databases.get(command.write.database or command.alter_schema.database)
+    if command.closes_security and schema is not None and isinstance(error, DuplicateKey):
+        return to_failure_outcome(schema.security.hide_key_holder(error))
+    return to_failure_outcome(error)
 
 
 def to_failure_outcome(error: QuiesceError) -> Outcome:
@@ -252,7 +261,7 @@ def _apply_write_command(working: WorkingState, command: Command, position: Comm
         if error.scope is Scope.NODE:
             # A local fault, such as a disk error, must stop this node: the other replicas will apply the write.
             raise
-        outcome = to_failure_outcome(error)
+        outcome = _build_refusal(working, command, error)
     except _DETERMINISTIC_EXCEPTIONS as error:
         # The write set was not committed, so there is nothing to roll back.
         outcome = to_failure_outcome(_log_unexpected_fault(position, error))

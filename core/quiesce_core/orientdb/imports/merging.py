@@ -41,6 +41,7 @@ from quiesce_core.orientdb.survey import ExportSurvey
 from quiesce_core.schema.bodies import FieldReader, make_field_reader, validate_and_read_class
 from quiesce_core.schema.changes import change_schema, check_definition_size
 from quiesce_core.schema.constraints import Constraint, check_constraints, compile_constraints
+from quiesce_core.schema.security import collect_security_names, is_security_cluster_name
 
 MAX_CONFLICTS_SHOWN = 5
 
@@ -70,6 +71,9 @@ class MergeClusters:
     placeholders: dict[int, str]
     # The name of the record cluster for MAPPING_CLASS, or "" if the options omit the mapping.
     mapping_name: str
+    # The name of an empty record cluster that closes the others to all but administrators, or "" if none is needed.
+    # It is dropped when the merge is published.
+    security_marker: str
 
     @property
     def published_names(self) -> list[str]:
@@ -108,6 +112,8 @@ class DatabaseMerge:
         classes = [*target.classes, *self._new_classes]
         indexes = [*target.indexes, *self._new_indexes]
         self.schema = Schema(Database(name=target.name, classes=classes, indexes=indexes))
+        # The lower-case names of the security classes after the merge.
+        self._security_names = collect_security_names(self.schema)
 
     # --- checks before anything is created
 
@@ -125,6 +131,11 @@ class DatabaseMerge:
             existing_class = self._existing.find_class(file_class.name)
             if existing_class is not None:
                 self._compare_class(file_class, existing_class, conflicts, harmless_differences)
+        file_schema = self._survey.build_schema()
+        for name in sorted(collect_security_names(file_schema) - self._security_names):
+            definition = file_schema.classes[name]
+            if any(map(self._survey.counts.get, definition.cluster_ids)):
+                conflicts.append(f"{definition.name} is a security class in the file, but not in the database")
         for index in (exported.definition for exported in self._survey.indexes):
             existing_index = self._existing.indexes.get(index.name)
             if existing_index is not None and _get_index_signature(index) != _get_index_signature(existing_index):
@@ -293,7 +304,12 @@ class DatabaseMerge:
         placeholders = {old: add_cluster(f"missing_{old}") for old in sorted(dangling_cluster_ids - names.keys())}
         # This record cluster stores the mapping from the file's record ids to the new ones.
         mapping_name = "" if self._options.delete_rid_mapping else add_cluster(MAPPING_CLUSTER)
-        return MergeClusters(definitions, names, placeholders, mapping_name)
+        # The hidden record clusters have no class, so the nodes can only tell from a name that they contain users.
+        owners = self._survey.build_schema().owners
+        loads_users = any(to_lower_case(owners[old].name) in self._security_names for old in names.keys() & owners)
+        needs_marker = loads_users and not any(map(is_security_cluster_name, names.values()))
+        security_marker = add_cluster("ouser") if needs_marker else ""
+        return MergeClusters(definitions, names, placeholders, mapping_name, security_marker)
 
     def check_schema_changes(self) -> None:
         """Simulate the merge's schema changes locally, to catch the errors that depend only on the definitions.
@@ -317,7 +333,8 @@ class DatabaseMerge:
 
     def build_publish_changes(self, clusters: MergeClusters, plan: ImportPlan) -> list[SchemaChange]:
         """Return the changes that publish the record clusters, with the new classes, properties and indexes."""
-        changes = [SchemaChange(drop_cluster=name) for name in clusters.placeholders.values()]
+        empty_names = filter(None, [*clusters.placeholders.values(), clusters.security_marker])
+        changes = [SchemaChange(drop_cluster=name) for name in empty_names]
         changes += [SchemaChange(publish_cluster=name) for name in clusters.published_names]
         changes += [SchemaChange(create_class=plan.remap_class_clusters(new_class)) for new_class in self._new_classes]
         changes += self._extend_existing_classes(clusters)

@@ -10,7 +10,14 @@ import pytest
 
 from quiesce import Client
 from quiesce.client import Database
-from quiesce.errors import IndexNotBuilt, QuiesceError, RestrictedRecords, SecurityClassClosed
+from quiesce.errors import (
+    DuplicateKey,
+    IndexNotBuilt,
+    MergeConflict,
+    QuiesceError,
+    RestrictedRecords,
+    SecurityClassClosed,
+)
 from quiesce.records import RID
 from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_DEVELOPER
 from quiesce.v1.changes_pb2 import Change
@@ -20,7 +27,7 @@ from quiesce.v1.records_pb2 import IndexRange, Operation, ReadRangesRequest
 from quiesce_cli.parquet.destination import ExportDestination
 from quiesce_cli.parquet.exporter import export_parquet
 from quiesce_core.orientdb import ExportOptions, ImportOptions, export_database, import_database
-from quiesce_core.schema.class_filter import ClassFilter
+from quiesce_core.schema.class_filter import ClassFilter, ExactNames
 from quiesce_node.api.visible_changes import select_visible_changes
 from quiesce_node.levels import LEVEL
 from tests.support.cluster import InProcessCluster
@@ -244,6 +251,65 @@ def test_unfinished_imports_of_others_cannot_be_opened(cluster: InProcessCluster
         client.raw.alter_schema("new", [SchemaChange(alter_class={"definition": {"name": "Guest"}})])
 
 
+@pytest.fixture
+def staff_file(cluster: InProcessCluster, tmp_path: Path) -> Path:
+    """A file whose only records are in a subclass of OUser. The caller is an administrator."""
+    cluster.use_role(ROLE_ADMIN)
+    document = json.loads(export_text(cluster, tmp_path)[0])
+    document["records"] = [record for record in document["records"] if record.get("@class") == "Staff"]
+    path = tmp_path / "staff.json"
+    path.write_text(json.dumps(document))
+    import_file(cluster, TEMPLATE, "target")
+    return path
+
+
+def test_unfinished_merge_of_a_subclass_cannot_be_published(cluster: InProcessCluster, staff_file: Path) -> None:
+    outcomes = []
+
+    def publish_as_developer(proposed: Any) -> None:
+        if any(change.publish_cluster for change in proposed.alter_schema.changes) and not proposed.closes_security:
+            theft = entries.alter(SchemaChange(publish_cluster="staff"), database="target")
+            theft.closes_security = True
+            outcomes.append(cluster.log.append(theft)[0].failure.reason)
+
+    cluster.log.before_apply = publish_as_developer
+    assert import_file(cluster, staff_file, "target", merge=True).records == 1
+    assert outcomes == [SecurityClassClosed.reason]
+    assert not any(cluster.importing for cluster in cluster.databases["target"].definition.clusters)
+
+
+def test_merge_puts_no_user_into_an_open_class(cluster: InProcessCluster, client: Client, staff_file: Path) -> None:
+    client.database("target").command("CREATE CLASS Staff")
+    with pytest.raises(MergeConflict, match="Staff is a security class in the file"):
+        import_file(cluster, staff_file, "target", merge=True)
+
+
+@pytest.mark.parametrize("field", ["include_classes", "exclude_classes"])
+def test_import_without_the_base_class_keeps_its_subclass_closed(
+    cluster: InProcessCluster, client: Client, staff_file: Path, field: str
+) -> None:
+    names = ExactNames({"Staff" if field == "include_classes" else "OUser"})
+    assert import_file(cluster, staff_file, "part", **{field: names}).records == 1
+    cluster.use_role(ROLE_DEVELOPER)
+    with pytest.raises(SecurityClassClosed):
+        list(client.database("part").query("SELECT FROM Staff"))
+
+
+def test_duplicate_key_does_not_name_a_closed_record(cluster: InProcessCluster, shop: Database) -> None:
+    cluster.use_role(ROLE_ADMIN)
+    shop.command("DROP INDEX V.tag")
+    shop.command("CREATE INDEX V.tag UNIQUE")
+    cluster.use_role(ROLE_DEVELOPER)
+    shop.command("CREATE CLASS Guess")
+    shop.command(f"INSERT INTO Guess SET tag = '{SECRET}'")
+    for statement in (f"CREATE VERTEX Note SET tag = '{SECRET}'", "ALTER CLASS Guess SUPERCLASS +V"):
+        with pytest.raises(DuplicateKey) as refusal:
+            shop.command(statement)
+        assert str(STAFF) not in f"{refusal.value} {refusal.value.fields}"
+    with pytest.raises(DuplicateKey, match=str(NOTE)):
+        shop.command("CREATE VERTEX Note SET tag = 'open'")
+
+
 def test_watch_omits_security_classes_even_after_a_drop(cluster: InProcessCluster, shop: Database) -> None:
     def watch(*, closes_security: bool = True) -> str:
         store = cluster.replica.state.store
@@ -277,6 +343,8 @@ def test_export_of_other_users_omits_security_classes_and_says_so(cluster: InPro
     assert HASH not in text
     assert SECRET not in text
     assert report.records == 4
+    # The record counts stay visible, so an exporter that knows nothing of security classes reports the omission too.
+    assert report.left_out == {"orole": 3, "osecuritypolicy": 4, "ouser": 3, "staff": 1}
     assert "the records of ORole, OSecurityPolicy, OUser, Staff are omitted" in report.notes[0]
     assert json.loads(text)["info"]["quiesce"]["omittedClasses"] == WITHHELD
     assert import_file(cluster, tmp_path / "shop.json", "copy").records == 4
