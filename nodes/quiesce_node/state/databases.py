@@ -162,18 +162,21 @@ def find_granted_ids(state: StoreState, user: str, name: str) -> set[int] | None
     return None if grant is None else set(grant.database_ids)
 
 
-def release_name(working: WorkingState, schema: CompiledSchema, user: str, log_index: int) -> None:
-    """Bind all grants for a database to its identity, because `user` is about to take its name away."""
+def release_name(
+    working: WorkingState, schema: CompiledSchema, user: str, log_index: int, *, heir: Database | None = None
+) -> None:
+    """Bind all grants for a database to its identity, and to `heir`, because `user` is about to take its name away."""
     # No client has seen a hidden database, so a failed import leaves the grants for its name pending.
     if schema.importing or not binds_grants(working.state.level):
         return
+    ids = get_identity(schema.definition) | (set() if heir is None else {heir.id})
     for name, account in sorted(working.state.accounts.items()):
         if schema.name not in account.user.databases:
             continue
         changed = copy.deepcopy(account)
         grant = find_grant(changed.user, schema.name)
         if grant is None or covers_database(grant, schema.definition):
-            bind_grant(changed.user, schema.name, get_identity(schema.definition)).may_recreate = name == user
+            bind_grant(changed.user, schema.name, ids).may_recreate = name == user
         elif grant.may_recreate:
             # The name has had another owner since this user's drop.
             grant.may_recreate = False

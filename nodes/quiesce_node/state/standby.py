@@ -132,6 +132,8 @@ def _apply_commands(working: WorkingState, changes: Sequence[Change], log_index:
             return False
 
         if is_definition:
+            if not working.state.replication.source.with_users:
+                _release_names(working, command_changes, log_index)
             for change in command_changes:
                 if change.HasField("account"):
                     _apply_account(working, change.account, log_index)
@@ -333,6 +335,17 @@ def _decode_key_owners(schema: CompiledSchema, change: Change) -> Changes:
 # --- definitions
 
 
+def _release_names(working: WorkingState, changes: Sequence[Change], log_index: int) -> None:
+    """Update the grants of a standby's own users, which the primary does not know, for one of its commands."""
+    # Below `GRANT_LEVEL`, a primary records no identity, and a database that replaces another one takes over its users.
+    published = (change.schema.definition for change in changes if change.schema.published)
+    heirs = {database.name: database for database in published if not (database.former_ids or database.copy_of)}
+    for change in changes:
+        if change.schema.dropped or change.schema.former_name:
+            schema = _get_schema(working, change)
+            databases.release_name(working, schema, "", log_index, heir=heirs.get(schema.name))
+
+
 def _apply_definition(working: WorkingState, change: Change, log_index: int) -> None:
     """Replay a change that created, altered, renamed or dropped a database on the primary.
 
@@ -341,10 +354,6 @@ def _apply_definition(working: WorkingState, change: Change, log_index: int) -> 
     Raises:
         StandbyStopped: the standby's databases or record counts do not match the primary's.
     """
-    loses_name = change.schema.dropped or change.schema.former_name
-    if loses_name and not working.state.replication.source.with_users:
-        # This standby has users of its own, whose grants the primary cannot suspend.
-        databases.release_name(working, _get_schema(working, change), "", log_index)
     if change.schema.dropped:
         databases.remove_database(working, _get_schema(working, change))
         return
