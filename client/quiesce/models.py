@@ -2565,9 +2565,12 @@ class WholeDatabaseReport(Model[recovery_job_pb2.WholeDatabaseReport], message=r
         can_undo_instead: ``bool``. Set only in a dry run: an undo could revert the changes instead. The replaced
             database is a later state of the recovered one, and an unbroken archive leads from the recovery point to the
             present.
+        suspended_users: ``list[str]``. The users whose grants are suspended, because the replaced database is a
+            different one than the recovered database.
     """
 
     replaced_database: str
     replaced_records: int
     missing_indexes: list[str]
     can_undo_instead: bool
+    suspended_users: list[str]

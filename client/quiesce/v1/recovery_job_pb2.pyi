@@ -567,6 +567,7 @@ class WholeDatabaseReport(_message.Message):
     REPLACED_RECORDS_FIELD_NUMBER: _builtins.int
     MISSING_INDEXES_FIELD_NUMBER: _builtins.int
     CAN_UNDO_INSTEAD_FIELD_NUMBER: _builtins.int
+    SUSPENDED_USERS_FIELD_NUMBER: _builtins.int
     replaced_database: _builtins.str
     """The new name of the replaced database, or its current name in a dry run. Empty if no database is replaced."""
     replaced_records: _builtins.int
@@ -579,6 +580,10 @@ class WholeDatabaseReport(_message.Message):
     def missing_indexes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Indexes that are missing from the snapshot, because their build was still running or had failed."""
 
+    @_builtins.property
+    def suspended_users(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The users whose grants are suspended, because the replaced database is a different one than the recovered database."""
+
     def __init__(
         self,
         *,
@@ -586,10 +591,11 @@ class WholeDatabaseReport(_message.Message):
         replaced_records: _builtins.int = ...,
         missing_indexes: _abc.Iterable[_builtins.str] | None = ...,
         can_undo_instead: _builtins.bool = ...,
+        suspended_users: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["can_undo_instead", b"can_undo_instead", "missing_indexes", b"missing_indexes", "replaced_database", b"replaced_database", "replaced_records", b"replaced_records"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["can_undo_instead", b"can_undo_instead", "missing_indexes", b"missing_indexes", "replaced_database", b"replaced_database", "replaced_records", b"replaced_records", "suspended_users", b"suspended_users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -48,7 +48,7 @@ from quiesce_coordinator.visibility import is_selection_visible, restrict_job
 from quiesce_core.base.waiting import retry
 from quiesce_core.recovery.hidden import get_target_database
 from quiesce_core.schema.security import HIDDEN_FROM_OTHERS
-from quiesce_core.server.access import CALLER, has_right, record_started_job, require_right
+from quiesce_core.server.access import CALLER, Caller, has_right, record_started_job, require_right
 from quiesce_core.server.admission import paginate
 from quiesce_core.server.calls import Context, get_caller_timeout_s
 from quiesce_core.server.system_cache import share_validation
@@ -218,6 +218,10 @@ def redact_job(job: Job) -> Job:
         hide_record_values(job, HIDDEN_TEXT)
     elif not job.recovery.closes_security and not has_right(RIGHT_SECURITY):
         hide_record_values(job, HIDDEN_FROM_OTHERS)
+    caller = CALLER.get()
+    if caller and caller.databases and caller.name != job.user and job.recovery.report.whole_database.suspended_users:
+        # These users belong to another customer.
+        job.recovery.report.whole_database.ClearField("suspended_users")
     if job.HasField("error"):
         job.error.message = build_job_error(job).message()
     return job
@@ -236,5 +240,14 @@ def _is_visible(job: Job) -> bool:
     target = get_target_database(request)
     if target != request.database and not caller.can_use_database(target):
         return False
-    is_own_job = job.user == caller.name and request.database in caller.databases
-    return is_own_job or caller.can_use_past_database(request.database, job.recovery.source_database_id)
+    # The source has no id until the job has opened it, or if it comes from another cluster.
+    source_id = job.recovery.source_database_id
+    return _is_own_recovery(job, caller) or caller.can_use_past_database(request.database, source_id)
+
+
+def _is_own_recovery(job: Job, caller: Caller) -> bool:
+    """Return whether the caller started a job. The name is not enough, because another customer's user may have it."""
+    grant = caller.grants.get(job.recovery.request.database)
+    if grant is None or job.user != caller.name or not job.recovery.HasField("grant"):
+        return False
+    return set(job.recovery.grant.database_ids) <= set(grant.database_ids)

@@ -39,12 +39,14 @@ from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.hidden import (
     build_report,
     count_records,
+    fetch_users,
     format_hidden_name,
     format_replaced_name,
     get_target_database,
 )
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.schema.changes import check_database_name
+from quiesce_core.schema.grants import get_identity, inherit_identity
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.checksums import RecordTally, add_to_checksum
 from quiesce_core.snapshot.lineage import Lineage
@@ -83,7 +85,16 @@ async def recover_database(
         # Publishing renamed the replaced database, if there was one.
         existing = await _find_database(client, format_replaced_name(target, attempt.job_id))
 
-    report = build_report(target, copy.record_count, existing)
+    users = await fetch_users(client) if existing else []
+    recovered = Database(name=target)
+    if request.dry_run:
+        source_ids = copy.source_identity if is_own_lineage else set()
+        inherit_identity(
+            recovered, name=target, source_name=request.database, source_ids=source_ids, replaced=existing, users=users
+        )
+    elif existing is not None:
+        recovered = await _find_database(client, target) or recovered
+    report = build_report(recovered, copy.record_count, existing, users)
     if request.dry_run and is_own_lineage and existing is not None and target == request.database:
         # The coordinator clears this again unless the archive covers the time since the recovery point.
         report.whole_database.can_undo_instead = existing.id == copy.source_id
@@ -124,6 +135,7 @@ class _DatabaseCopy:
         self._tallies: dict[int, RecordTally] = {}
         self.record_count = count_records(self._definition)
         self.source_id = self._definition.id
+        self.source_identity = get_identity(self._definition)
 
     async def fill_hidden_database(self) -> None:
         """Create the hidden database, and load its schema, its records and the owners of its DICTIONARY keys."""

@@ -13,6 +13,8 @@ from quiesce.client.coordinator.recoveries import RECOVERY_ID_PREFIX
 from quiesce.errors import UnknownDatabase
 from quiesce.v1.databases_pb2 import Database, DatabaseState
 from quiesce.v1.recovery_job_pb2 import RecoverRequest, RecoveryReport, WholeDatabaseReport
+from quiesce.v1.users_pb2 import User
+from quiesce_core.schema.grants import list_displaced_users
 
 _HIDDEN_PREFIX = f"${RECOVERY_ID_PREFIX}"
 
@@ -65,7 +67,14 @@ async def settle_attempts(
     published = databases.get(target)
     if published is None or published.request_id != job_id:
         return None
-    return build_report(target, count_records(published), databases.get(format_replaced_name(target, job_id)))
+    replaced = databases.get(format_replaced_name(target, job_id))
+    users = await fetch_users(client) if replaced else []
+    return build_report(published, count_records(published), replaced, users)
+
+
+async def fetch_users(client: AsyncClient) -> list[User]:
+    """Return all users, with their resolved grants."""
+    return [user.proto for user in await client.users.list()]
 
 
 def count_records(database: Database) -> int:
@@ -73,10 +82,11 @@ def count_records(database: Database) -> int:
     return sum(cluster.records for cluster in database.clusters if not cluster.importing)
 
 
-def build_report(target: str, records: int, replaced: Database | None) -> RecoveryReport:
+def build_report(recovered: Database, records: int, replaced: Database | None, users: Iterable[User]) -> RecoveryReport:
     """Return the report of a whole-database recovery. `replaced` is the database that previously had the name."""
     whole = WholeDatabaseReport()
     if replaced is not None:
         whole.replaced_database = replaced.name
         whole.replaced_records = count_records(replaced)
-    return RecoveryReport(database=target, records=records, whole_database=whole)
+        whole.suspended_users.extend(list_displaced_users(users, replaced, recovered))
+    return RecoveryReport(database=recovered.name, records=records, whole_database=whole)

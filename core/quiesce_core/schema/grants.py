@@ -9,7 +9,7 @@ The state machine applies these rules, so a change needs a new cluster level. Se
 """
 
 from bisect import bisect_left
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
@@ -36,6 +36,50 @@ def limit_ids(ids: Collection[int]) -> list[int]:
     ordered = sorted(ids)
     del ordered[1 : 1 - DATABASE_IDS]
     return ordered
+
+
+def inherit_identity(
+    recovered: Database,
+    *,
+    name: str,
+    source_name: str,
+    source_ids: set[int],
+    replaced: Database | None,
+    users: Iterable[User],
+) -> None:
+    """Record in a recovered database's definition which databases it continues, so that their grants apply to it.
+
+    It gets `name`, which `replaced` has had until now. `source_ids` is the identity of the database in the backup, and
+    is empty if another cluster made that backup.
+    """
+    # Under another name, the result is only a copy, unless a database that was replaced gets its name back.
+    grants = filter(None, (find_grant(user, name) for user in users))
+    had_name = source_name == name or any(source_ids.intersection(grant.database_ids) for grant in grants)
+    former_ids = set(source_ids) if had_name else set()
+    if source_ids and not had_name:
+        recovered.copy_of = min(source_ids)
+
+    if replaced is not None:
+        replaced_ids = get_identity(replaced)
+        is_same_source = bool(source_ids & {*replaced_ids, replaced.copy_of})
+        # Data from another cluster has no identity here, so it becomes the new content of the replaced database.
+        if is_same_source or not source_ids:
+            former_ids |= replaced_ids
+            recovered.copy_of = recovered.copy_of or replaced.copy_of
+    recovered.former_ids.extend(limit_ids(former_ids))
+
+
+def list_displaced_users(users: Iterable[User], replaced: Database, successor: Database) -> list[str]:
+    """Return the users who lose access when `successor` takes the name of `replaced`. Their grants must be resolved."""
+    old_ids = get_identity(replaced)
+    new_ids = get_identity(successor)
+    return [
+        user.name
+        for user in users
+        if (grant := find_grant(user, successor.name))
+        and old_ids.intersection(grant.database_ids)
+        and new_ids.isdisjoint(grant.database_ids)
+    ]
 
 
 def find_grant(user: User, name: str) -> DatabaseGrant | None:

@@ -21,7 +21,7 @@ from quiesce.v1.databases_pb2 import Database, DatabaseState
 from quiesce.v1.records_pb2 import RecordKind
 from quiesce_core.schema.changes import check_database_name
 from quiesce_core.schema.compiled_schema import CompiledSchema
-from quiesce_core.schema.grants import find_grant, get_identity, limit_ids
+from quiesce_core.schema.grants import inherit_identity
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.schema.write_budget import ClassPrices, WriteBudget
 from quiesce_core.snapshot.checksums import EMPTY_CHECKSUM, RecordTally, describe_differences
@@ -116,9 +116,16 @@ def publish_recovered(working: WorkingState, request: PublishRecoveredRequest, u
     _check_records(working, schema, request)
     used_ids.skip_used_ids(working, schema, request.new_name, request.source)
     definition = copy.deepcopy(schema.definition)
-    if binds_grants(working.state.level):
-        _inherit_identity(definition, working.state, request, user)
     replaced = working.state.databases.get(request.new_name)
+    if binds_grants(working.state.level):
+        inherit_identity(
+            definition,
+            name=request.new_name,
+            source_name=request.source.name,
+            source_ids=_find_source_ids(working.state, request, user),
+            replaced=None if replaced is None else replaced.definition,
+            users=(account.user for account in working.state.accounts.values()),
+        )
     if replaced is not None and request.replaced_name:
         if replaced.importing:
             raise DatabaseImporting(database=replaced.name)
@@ -129,29 +136,12 @@ def publish_recovered(working: WorkingState, request: PublishRecoveredRequest, u
     databases.claim_name(working, published.definition, user, log_index)
 
 
-def _inherit_identity(definition: Database, state: StoreState, request: PublishRecoveredRequest, user: str) -> None:
-    """Record in a recovered database's definition which databases it continues, so that their grants apply to it."""
-    name = request.new_name
+def _find_source_ids(state: StoreState, request: PublishRecoveredRequest, user: str) -> set[int]:
+    """Return the identity of the database in the backup, as far as the user's request can be trusted."""
     source_ids = {request.source.database_id, *request.source_former_ids} - {0}
     # An uploaded file can claim any id, which would open the backups of that database to its uploader.
-    if (own_ids := databases.find_granted_ids(state, user, request.source.name)) is not None:
-        source_ids &= own_ids
-
-    # Under another name, the result is only a copy, unless a database that was replaced gets its name back.
-    grants = filter(None, (find_grant(other.user, name) for other in state.accounts.values()))
-    had_name = request.source.name == name or any(source_ids.intersection(grant.database_ids) for grant in grants)
-    former_ids = set(source_ids) if had_name else set()
-    if source_ids and not had_name:
-        definition.copy_of = min(source_ids)
-
-    if (replaced := state.databases.get(name)) is not None:
-        replaced_ids = get_identity(replaced.definition)
-        is_same_source = bool(source_ids & {*replaced_ids, replaced.definition.copy_of})
-        # Data from another cluster has no identity here, so it becomes the new content of the replaced database.
-        if is_same_source or not source_ids:
-            former_ids |= replaced_ids
-            definition.copy_of = definition.copy_of or replaced.definition.copy_of
-    definition.former_ids.extend(limit_ids(former_ids))
+    own_ids = databases.find_granted_ids(state, user, request.source.name)
+    return source_ids if own_ids is None else source_ids & own_ids
 
 
 def _get_hidden_schema(working: WorkingState, name: str) -> CompiledSchema:

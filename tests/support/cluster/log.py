@@ -85,6 +85,9 @@ class InstantConsensus:
     def is_leader(self) -> bool:
         return self._log.leader_id == self.node_id
 
+    def is_new_leader(self) -> bool:
+        return False
+
     def check_can_propose(self) -> None:
         if not self.is_leader:
             raise self.build_not_leader_error()

@@ -1,4 +1,4 @@
-"""Connects the services of a node as `RunningNode` does, but without users and the upkeep of the disk."""
+"""Connects the services of a node as `RunningNode` does, but without authentication and the upkeep of the disk."""
 
 import asyncio
 import math
@@ -18,7 +18,7 @@ from quiesce.internal.v1 import (
 )
 from quiesce.limits import CHANGE_LOG_BYTES
 from quiesce.text import clock_ms
-from quiesce.v1 import changes_pb2_grpc, databases_pb2_grpc, node_pb2_grpc, records_pb2_grpc
+from quiesce.v1 import changes_pb2_grpc, databases_pb2_grpc, node_pb2_grpc, records_pb2_grpc, users_pb2_grpc
 from quiesce.v1.node_pb2 import CheckpointPosition, DiskLatency, ScrubStatus
 from quiesce_core.base.waiting import run_until_first_completes
 from quiesce_core.server.measurements import ClientTraffic
@@ -27,6 +27,7 @@ from quiesce_node.api.changes import ChangesService
 from quiesce_node.api.databases import DatabasesService
 from quiesce_node.api.node import NodeService
 from quiesce_node.api.records import RecordsService
+from quiesce_node.api.users import UsersService, UserTokens
 from quiesce_node.api.views import ReadScheduler, ViewProvider
 from quiesce_node.data_directory import DataDirectory, NodeIdentity
 from quiesce_node.disk.ballast import Ballast
@@ -107,6 +108,8 @@ class NodeServices(Services):
         database_recovery_pb2_grpc.add_DatabaseRecoveryServicer_to_server(databases, self.grpc)
         changes_pb2_grpc.add_ChangesServicer_to_server(changes, self.grpc)
         change_log_pb2_grpc.add_ChangeLogServicer_to_server(changes, self.grpc)
+        users = UsersService(calls, UserTokens(reads, state, consensus.barrier_timer), proposals, state)
+        users_pb2_grpc.add_UsersServicer_to_server(users, self.grpc)
         node = self._build_node_service(lineage, calls, traffic)
         node_pb2_grpc.add_NodeServicer_to_server(node, self.grpc)
         checkpoints_pb2_grpc.add_CheckpointsServicer_to_server(node, self.grpc)

@@ -14,10 +14,13 @@ from quiesce.limits import DATABASE_IDS
 from quiesce.v1.access_pb2 import RIGHT_READ
 from quiesce.v1.changes_pb2 import Change
 from quiesce.v1.history_pb2 import GetHistoryRequest
+from quiesce.v1.jobs_pb2 import Job
 from quiesce.v1.node_pb2 import ClusterLevel, RestoreExclusions
 from quiesce.v1.records_pb2 import GetRequest
 from quiesce.v1.recovery_job_pb2 import RecoverRequest
 from quiesce.v1.snapshot_records_pb2 import OpenSnapshotDatabaseRequest
+from quiesce_cli.terminal.commands.backups.recover import describe_plan, describe_result
+from quiesce_core.recovery.hidden import settle_attempts
 from quiesce_core.recovery.history import read_history
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.schema.grants import GRANT_LEVEL, limit_ids
@@ -26,7 +29,7 @@ from quiesce_core.server.access import Authorizer, MethodAccess, UserCall
 from quiesce_node.offline.restore import restore_node
 from tests.support.cluster.database import NAME
 from tests.support.core.archived_site import ArchivedSite
-from tests.support.core.site import recover_whole
+from tests.support.core.site import RecordingAttempt, recover_whole
 from tests.support.nodes.accounts import KEY, create_encrypted_repository
 from tests.support.nodes.entries import Replica, alter, command, create, new_class, new_database, write
 from tests.support.nodes.grants import ReplicaUsers
@@ -139,6 +142,25 @@ def test_replacing_another_customers_database_swaps_the_grants(site: Customers) 
     assert (list_users_with_access(site.users), list_users_with_access(site.users, replaced)) == ({"old"}, set())
     site.recover_as("", site.back_up(), database=replaced, target_database=NAME, replace=True)
     assert (list_users_with_access(site.users), site.list_readers(site.first)) == ({"new"}, {"old"})
+
+
+def test_replacement_names_the_users_who_lose_access(site: Customers) -> None:
+    def list_suspended(**fields: Any) -> list[str]:
+        return list(recover_whole(site.cluster, site.first, replace=True, **fields).whole_database.suspended_users)
+
+    site.users.create("bystander", "another")
+    assert list_suspended(dry_run=True) == list_suspended() == []
+    site.pass_name_on()
+    plan = Job(recovery={"report": recover_whole(site.cluster, site.first, replace=True, dry_run=True)})
+    assert "suspends the grants of these users: new." in describe_plan(plan).splitlines()[0]
+
+    attempt = RecordingAttempt("recovery-last")
+    report = recover_whole(site.cluster, site.first, attempt, replace=True)
+    assert list(report.whole_database.suspended_users) == sorted(list_suspended_users(site.users)) == ["new"]
+    assert "now suspended: new." in describe_result(Job(recovery={"report": report}))
+    # A coordinator that takes the job over after the replacement reports the same.
+    request = RecoverRequest(database=NAME)
+    assert site.cluster.run_with_client(lambda client: settle_attempts(client, request, attempt.job_id, 1)) == report
 
 
 def test_copies_of_one_database_are_unrelated_unless_one_refreshes_the_other(site: Customers) -> None:
@@ -307,6 +329,28 @@ def test_standby_suspends_the_grants_of_its_own_users(primary: ArchivedReplica, 
         primary.apply_ok(drop(), new_database())
         standby.follow()
         assert "local" in list_suspended_users(users)
+
+
+@pytest.mark.parametrize(("level", "has_access"), [(GRANT_LEVEL - 1, True), (GRANT_LEVEL, False)])
+def test_own_users_of_a_standby_keep_a_name_if_its_primary_does_not_bind_grants(
+    tmp_path: Path, level: int, has_access: bool
+) -> None:
+    def replace_database(source: dict[str, Any], replaced_name: str) -> None:
+        request = {"database": "hidden", "new_name": NAME, "replaced_name": replaced_name, "source": source}
+        primary.apply_ok(new_database("hidden", importing=True), command(publish_recovered=request))
+        standby.follow()
+
+    with closing(ArchivedReplica(tmp_path)) as primary:
+        primary.apply_ok(new_database(SYSTEM), new_database(), command(raise_level=ClusterLevel(level=level)))
+        standby = StandbyReplica(tmp_path / "standby", primary, with_users=False)
+        with closing(standby.state):
+            standby.apply_ok(RAISE_LEVEL)
+            users = ReplicaUsers(standby)
+            users.create("local", NAME)
+            replace_database({"name": NAME, "database_id": 2}, "first")
+            assert list_users_with_access(users) == {"local"}
+            replace_database({"name": "template", "database_id": 99}, "second")
+            assert users.authenticate("local").can_use_database(NAME) is has_access
 
 
 def test_restore_without_a_database_suspends_its_grants(primary: ArchivedReplica, tmp_path: Path) -> None:

@@ -357,18 +357,21 @@ async def test_only_readers_see_values_of_records(may_read: bool) -> None:
 
 async def test_job_is_hidden_from_users_of_another_database_with_the_same_name() -> None:
     def log_in(name: str, database_id: int) -> None:
-        grants = {request.database: DatabaseGrant(database_ids=[database_id])}
+        grants = {"shop": DatabaseGrant(database_ids=[database_id])}
         CALLER.set(Caller(name, frozenset({RIGHT_MONITOR}), frozenset(grants), grants=grants))
 
     world = ScriptedRecoveries()
     service, _ = await world.start_coordinator()
+    log_in("owner", 7)
     call = call_run(service, selection=PART)
     await world.direct(1, Recovery(source_database_id=7), SUCCESS)
-    request = (await call)[-1].job.recovery.request
-    log_in("colleague", 7)
-    assert len(await list_jobs(service)) == 1
-    log_in("successor", 8)
-    assert await list_jobs(service) == []
+    await call
+    for name in ("owner", "colleague"):
+        log_in(name, 7)
+        assert len(await list_jobs(service)) == 1
+        # A user's name can pass to another customer too.
+        log_in(name, 8)
+        assert await list_jobs(service) == []
 
 
 async def test_upload_stays_if_its_job_cannot_be_recorded(tmp_path: Path) -> None:

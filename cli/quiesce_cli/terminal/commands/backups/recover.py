@@ -291,6 +291,8 @@ def describe_plan(plan: Job) -> str:
     if report.whole_database.replaced_database:
         records = format_amount(report.whole_database.replaced_records, "records")
         text += f" The existing `{report.database}` contains {records}, and will be kept under another name."
+    if users := ", ".join(report.whole_database.suspended_users):
+        text += f" It is a different database, so replacing it suspends the grants of these users: {users}."
     if report.whole_database.can_undo_instead and (command := _format_undo_command(plan.recovery.request)):
         text += f" To revert only the changes since then, which is usually much faster, run `{command}` instead."
     return "\n".join([text, *_describe_missing_indexes(report)])
@@ -320,6 +322,11 @@ def describe_result(job: Job) -> str:
     if replaced := report.whole_database.replaced_database:
         lines.append(f"The replaced database was kept. To delete it: quiesce databases drop {shlex.quote(replaced)}")
         lines.append("If a policy backs it up first, deleting it can raise `records-lost` until you accept that loss.")
+    if users := ", ".join(report.whole_database.suspended_users):
+        lines.append(
+            f"The grants of these users are now suspended: {users}. To give a user access to the recovered database, "
+            "see `quiesce users update --help`."
+        )
     lines += _describe_missing_indexes(report)
     lines.append(
         "Take a new snapshot now, so that you can recover individual records into this database later: quiesce backup"
