@@ -7,10 +7,10 @@ To add a command type, increase `LEVEL` and add the type to `_COMMAND_LEVELS`. O
 add a function here for each new field or rule that depends on the level. See docs/decisions/0068.
 """
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 from quiesce.errors import LevelTooLow, NodeBelowLevel
-from quiesce.internal.v1.peer_pb2 import Command
+from quiesce.internal.v1.peer_pb2 import Account, Command
 from quiesce.records.expectations import has_expectations
 from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce.v1.records_pb2 import WriteRequest
@@ -20,7 +20,7 @@ from quiesce_core.schema.grants import GRANT_LEVEL
 
 # The highest level that this version supports. Raise it together with the first command, field or rule that needs it.
 LEVEL = 6
-# The level of a new or restored store. It does not follow `LEVEL`, because initial members may run different versions.
+# The level of a new store. It does not follow `LEVEL`, because initial members may run different versions.
 FIRST_LEVEL = 4
 # The command types that require a level above `FIRST_LEVEL`.
 _COMMAND_LEVELS = {"replace_definition": UNDO_LEVEL, "set_backup_replica": LEARNER_BACKUP_LEVEL}
@@ -51,6 +51,18 @@ def compute_next_level(
         return None
     common_level = min(supported_levels[node] for node in member_ids)
     return common_level if common_level > current.level else None
+
+
+def choose_restored_level(snapshot_level: int, accounts: Iterable[Account]) -> ClusterLevel | None:
+    """Return the level at which a restored store starts, or None for `FIRST_LEVEL`.
+
+    The level only rises once all members are connected. Until then, a cluster whose source has protected its grants and
+    security classes must not stop doing so. Archived grants show that the level has risen after the snapshot.
+    """
+    if snapshot_level < GRANT_LEVEL and not any(account.user.grants for account in accounts):
+        return None
+    # All nodes must store the same value, so this is the first version with that level, and not their own.
+    return ClusterLevel(level=GRANT_LEVEL, version="0.8.0")
 
 
 def get_required_level(command: Command) -> int:

@@ -82,7 +82,7 @@ async def survey_new_members(nodes: DaemonAdmin, members: Sequence[Member]) -> N
     Raises:
         NotAwaitingRestore: a node holds unrelated data, or no node is waiting.
         NodeNotPrepared: none of the waiting nodes took part in the earlier restore.
-        InvalidRequest: a node's id differs from the request, or the nodes are configured with different cluster names.
+        InvalidRequest: a node's id differs from the request, or the nodes have different cluster names or versions.
         Unavailable: a node is unreachable, and there is no earlier restore that another node could finish.
     """
     survey = NewMembers()
@@ -107,6 +107,10 @@ async def survey_new_members(nodes: DaemonAdmin, members: Sequence[Member]) -> N
     names = [status.cluster_name for status in survey.waiting.values()]
     if len(set(names)) > 1:
         raise InvalidRequest(detail=f"all nodes must be configured with the same cluster_id, but found {names}")
+    # Each node chooses the level of its restored store, and all must choose the same.
+    levels = {node_id: status.supported_level for node_id, status in survey.waiting.items()}
+    if len(set(levels.values())) > 1:
+        raise InvalidRequest(detail=f"all nodes must run the same version, but their highest levels are {levels}")
 
     if restored:
         # Raises unless all nodes that hold data come from one unfinished restore.

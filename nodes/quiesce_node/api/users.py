@@ -412,9 +412,9 @@ class UsersService(users_pb2_grpc.UsersServicer):
         """Create, update or delete an account with compare-and-swap, retrying after a concurrent modification.
 
         `change` receives a copy of the account, or None if it does not exist, and returns the new account. The caller
-        must be allowed to manage the user both before and after the change. With `grants`, the user's list of databases
-        is granted anew. `is_local` marks a login or logout, which need not reach a successor cluster. Return the user
-        without token hashes.
+        must be allowed to manage the user both before and after the change. With `grants`, the user gets access to the
+        databases that have the listed names now. `is_local` marks a login or logout, which need not reach a successor
+        cluster. Return the user without token hashes.
         """
         self._calls.check_cluster_id(context)
         if grants:

@@ -85,6 +85,7 @@ from quiesce_core.snapshot.pages import (
     encode_database_segments,
 )
 from quiesce_node.data_directory import DataDirectory, NodeIdentity, require_identity, write_identity
+from quiesce_node.levels import choose_restored_level
 from quiesce_node.offline.cluster_layout import (
     CLUSTER_FILE,
     LOCK_FILE,
@@ -288,6 +289,8 @@ def load_store(
         loader = StoreLoader(data.store, manifest.source.next_database, pool)
         with closing(loader):
             loader.add_accounts(accounts)
+            if (level := choose_restored_level(manifest.source.level, accounts)) is not None:
+                loader.set_level(level)
             if load.replication is not None:
                 loader.set_replication(load.replication)
             _fill_store(loader, load, pool, index, term)

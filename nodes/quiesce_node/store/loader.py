@@ -17,6 +17,7 @@ from quiesce.internal.v1.peer_pb2 import Account
 from quiesce.internal.v1.provenance_pb2 import Provenance
 from quiesce.v1.changes_pb2 import Replication
 from quiesce.v1.databases_pb2 import Database
+from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce_core.base import durable_files
 from quiesce_core.daemon.process_pool import ProcessPool
 from quiesce_core.schema.compiled_schema import CompiledSchema
@@ -75,7 +76,7 @@ class StoreLoader:
         self._allocations: dict[int, bytes] = {}
         self._next_database = next_database
         # The accounts and the replication state, by meta key.
-        self._messages: dict[bytes, Account | Replication] = {}
+        self._messages: dict[bytes, Account | ClusterLevel | Replication] = {}
         self._workers = workers or ProcessPool(__name__, 0)
 
     def add_database(self, database: Database) -> int:
@@ -111,6 +112,10 @@ class StoreLoader:
     def add_accounts(self, accounts: Iterable[Account]) -> None:
         """Add users with their passwords and tokens."""
         self._messages.update((keys.ACCOUNT_PREFIX + account.user.name.encode(), account) for account in accounts)
+
+    def set_level(self, level: ClusterLevel) -> None:
+        """Make the new cluster start at a higher level than the first."""
+        self._messages[keys.LEVEL] = level
 
     def set_replication(self, replication: Replication) -> None:
         """Make the new cluster a standby. Call this before any records are loaded."""

@@ -359,3 +359,13 @@ def test_restore_without_a_database_suspends_its_grants(primary: ArchivedReplica
     with closing(replica.state):
         replica.apply_ok(new_database())
         assert list_suspended_users(ReplicaUsers(replica)) == {"old"}
+
+
+def test_restored_cluster_suspends_grants_before_all_its_nodes_have_met(
+    tmp_path: Path, primary: ArchivedReplica
+) -> None:
+    primary.back_up("s1")
+    replica = restore(primary, tmp_path, "s1")
+    with closing(replica.state):
+        replica.apply_ok(drop(), new_database())
+        assert list_suspended_users(ReplicaUsers(replica)) == {"old"}

@@ -76,10 +76,11 @@ class FakeNodes:
         self.started: set[str] = set()
         self.left: set[str] = set()
         self.hang = asyncio.Event()
+        self.levels: dict[int | str, int] = {}
 
     async def status(self, node: int | str, *, timeout: float | None = None) -> Any:
         state = node_pb2.SERVING_STATE_SERVING if node in self.holding else node_pb2.SERVING_STATE_AWAITING_RESTORE
-        return to_model(NodeStatus(node_id=int(str(node)[2:]), serving=state))
+        return to_model(NodeStatus(node_id=int(str(node)[2:]), serving=state, supported_level=self.levels.get(node)))
 
     async def prepare_restore(self, address: str, cluster_id: str, *, timeout_s: float) -> None:
         assert not self.started, "a node could finish before all are prepared"
@@ -105,6 +106,13 @@ class FakeNodes:
 async def collect(nodes: FakeNodes) -> list[RestoreProgress]:
     survey = NewMembers({member.node_id: NodeStatus() for member in MEMBERS})
     return [progress async for progress in restore_waiting_nodes(nodes, REQUEST, survey, idle_s=1)]
+
+
+async def test_restore_refuses_nodes_that_would_start_at_different_levels() -> None:
+    nodes = FakeNodes()
+    nodes.levels = {"n:1": 6, "n:2": 6, "n:3": 5}
+    with pytest.raises(errors.InvalidRequest, match="same version"):
+        await survey_new_members(nodes, MEMBERS)
 
 
 async def test_restore_ends_with_done_for_each_node() -> None:
