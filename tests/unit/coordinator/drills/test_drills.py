@@ -328,11 +328,11 @@ async def test_ambiguous_latest_is_rejected_without_failed_drill(coordinator: Co
 
 
 @pytest.mark.parametrize(
-    ("role", "databases", "query"),
-    [(ROLE_OPERATOR, [], "hidden"), (ROLE_ADMIN, ["other"], "hidden"), (ROLE_ADMIN, ["shop"], "SELECT secret")],
+    ("role", "databases", "queries"),
+    [(ROLE_OPERATOR, [], ["hidden"]), (ROLE_ADMIN, ["other"], []), (ROLE_ADMIN, ["shop"], ["SELECT secret"])],
 )
 async def test_only_readers_see_the_query_of_an_assertion(
-    coordinator: Coordinator, role: int, databases: list[str], query: str
+    coordinator: Coordinator, role: int, databases: list[str], queries: list[str]
 ) -> None:
     assertions = (Assertion(database="shop", query="SELECT secret"),)
     await coordinator.add(spec=make_spec("hourly", cron="0 0 1 1 *", assertions=assertions))
@@ -341,4 +341,4 @@ async def test_only_readers_see_the_query_of_an_assertion(
     )
     CALLER.set(Caller.from_user(User(roles=[role], databases=databases)))
     policy = await service.Get(GetPolicyRequest(name="hourly"), None)
-    assert policy.spec.assertions[0].query == query
+    assert [assertion.query for assertion in policy.spec.assertions] == queries

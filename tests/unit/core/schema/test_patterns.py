@@ -98,7 +98,8 @@ def test_patterns_are_found_in_every_kind_of_change() -> None:
         return [
             {field.name: [value] if field.is_repeated else value}
             for field in descriptor.fields
-            if field.message_type is not None
+            # An expectation is only compared.
+            if field.message_type is not None and field.name != "expected"
             for value in list_variants(field.message_type)
         ]
 

@@ -61,7 +61,8 @@ def test_no_request_has_a_secret_that_the_log_would_show() -> None:
         if field.type == FieldDescriptor.TYPE_STRING
     }
     suspects = {name for name in texts if re.search("pass|secret|token|credential|private|_key$", name)}
-    assert suspects - SECRET_FIELDS == {"page_token"}
+    # The id of a token is public.
+    assert suspects - SECRET_FIELDS == {"page_token", "token_ids"}
 
 
 class Call:
