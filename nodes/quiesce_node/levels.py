@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Mapping
 
 from quiesce.errors import LevelTooLow, NodeBelowLevel
 from quiesce.internal.v1.peer_pb2 import Account, Command
-from quiesce.records.expectations import has_expectations
+from quiesce.records.expectations import clear_expectations, has_expectations
 from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce.v1.records_pb2 import WriteRequest
 from quiesce_core.base.leases import LEARNER_BACKUP_LEVEL
@@ -72,9 +72,10 @@ def get_required_level(command: Command) -> int:
     security_level = _SECURITY_CLASSES_LEVEL if command.closes_security else 0
     identity_level = GRANT_LEVEL if command.publish_recovered.source_former_ids else 0
     values_level = _STRICT_VALUES_LEVEL if command.zone_offsets else 0
-    account_level = _SWITCHOVER_LEVEL if command.change_account.fails_if_demoted else 0
+    is_for_switchover = command.change_account.fails_if_demoted or command.replace_definition.statement_continues
+    switchover_level = _SWITCHOVER_LEVEL if is_for_switchover else 0
     schema_level = _SCHEMA_EXPECTATIONS_LEVEL if has_expectations(command.alter_schema) else 0
-    field_levels = (field_level, security_level, identity_level, values_level, account_level, schema_level)
+    field_levels = (field_level, security_level, identity_level, values_level, switchover_level, schema_level)
     return max(command.level, command.raise_level.level, type_level, *field_levels)
 
 
@@ -103,16 +104,6 @@ def can_fence_accounts(cluster_level: ClusterLevel) -> bool:
     return cluster_level.level >= _SWITCHOVER_LEVEL
 
 
-def marks_continued_schema_steps(cluster_level: ClusterLevel) -> bool:
-    """Return whether all members copy `ReplaceDefinitionRequest.statement_continues` to the change log."""
-    return cluster_level.level >= _SWITCHOVER_LEVEL
-
-
-def checks_schema_expectations(cluster_level: ClusterLevel) -> bool:
-    """Return whether all members check the fields of `quiesce.records.expectations`."""
-    return cluster_level.level >= _SCHEMA_EXPECTATIONS_LEVEL
-
-
 def binds_grants(cluster_level: ClusterLevel) -> bool:
     """Return whether all members suspend grants at a drop, and keep the identity of a database in a recovery."""
     return cluster_level.level >= GRANT_LEVEL
@@ -121,6 +112,14 @@ def binds_grants(cluster_level: ClusterLevel) -> bool:
 def get_write_level(request: WriteRequest) -> int:
     """Return the level that a node needs to apply a write, or 0 if every version can."""
     return UNDO_LEVEL if request.HasField("undoes_period") else 0
+
+
+def clear_optional_fields(command: Command, cluster_level: ClusterLevel) -> None:
+    """Remove the fields of a request that an older member does not know, and without which the command still works."""
+    if command.HasField("alter_schema") and cluster_level.level < _SCHEMA_EXPECTATIONS_LEVEL:
+        clear_expectations(command.alter_schema)
+    if command.HasField("replace_definition") and cluster_level.level < _SWITCHOVER_LEVEL:
+        command.replace_definition.statement_continues = False
 
 
 def set_and_check_level(command: Command, cluster_level: ClusterLevel) -> None:

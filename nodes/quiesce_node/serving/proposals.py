@@ -18,7 +18,6 @@ from typing import Any, NamedTuple
 from quiesce.date_keys import measure_zone_offsets
 from quiesce.errors import LevelTooLow, NotApplied, QuiesceError, build_error_from_reason
 from quiesce.internal.v1 import peer_pb2
-from quiesce.records.expectations import clear_expectations
 from quiesce.text import clock_ms
 from quiesce.v1.access_pb2 import RIGHT_SECURITY
 from quiesce.v1.node_pb2 import ClusterLevel
@@ -26,7 +25,7 @@ from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import CALLER, USER_CALLS, check_not_revoked
 from quiesce_node.levels import (
-    checks_schema_expectations,
+    clear_optional_fields,
     get_required_level,
     guards_security_classes,
     has_strict_values,
@@ -199,9 +198,7 @@ class Proposer:
             QuiesceError: the state machine rejected the command.
         """
         proposed = self._build_command(zone_names, **command)
-        if proposed.HasField("alter_schema") and not checks_schema_expectations(self._level()):
-            # An older member would skip the check, and so diverge.
-            clear_expectations(proposed.alter_schema)
+        clear_optional_fields(proposed, self._level())
         self._check_level(proposed)
         if self.promotion_check.is_holding and changes_user_data(proposed):
             await self.promotion_check.wait_to_write(timeout_s)

@@ -22,7 +22,7 @@ from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS, MAX_LOG_TIME_MS
 from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.schema.write_budget import WriteBudget
-from quiesce_node.levels import guards_security_classes, marks_continued_schema_steps
+from quiesce_node.levels import guards_security_classes
 from quiesce_node.state.change_details import encode_updated_fields, list_schema_edits, moves_records_between_classes
 from quiesce_node.state.pending import Changes
 from quiesce_node.state.working import WorkingState, WriteSet
@@ -311,7 +311,7 @@ def _append_command_change(working: WorkingState, command: Command, position: Ch
     # Of the commands other than writes, only the schema step of an undo is a part of a larger statement.
     undo_step = command.replace_definition
     change.statement_id = undo_step.statement_id or derive_statement_id(*position, state.time_ms)
-    change.statement_continues = undo_step.statement_continues and marks_continued_schema_steps(working.state.level)
+    change.statement_continues = undo_step.statement_continues
     change.undoes.extend(undo_step.undoes)
     if undo_step.HasField("undoes_period"):
         change.undoes_period.CopyFrom(undo_step.undoes_period)

@@ -2,9 +2,13 @@
 
 import re
 import tomllib
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from google.protobuf.descriptor import Descriptor
+from google.protobuf.descriptor_pb2 import FileDescriptorSet
+from google.protobuf.descriptor_pool import DescriptorPool
 
 from dev.harness.paths import ROOT
 from quiesce.errors import LevelTooLow, NodeBelowLevel, NotLeader, UpgradeRequired
@@ -26,6 +30,12 @@ FIRST_COMMANDS = {
     "change_addresses", "build_index", "change_account", "hold_level", "append_audit_entries", "record_verification",
     "set_key_owners", "publish_recovered", "set_change_log", "record_archived", "trim_changes",
     "apply_changes", "change_role",
+}  # fmt: skip
+# New fields that cannot enter the log too early: the state machine only creates the first three at their level, and the
+# others exist only between a client and a node.
+FIELDS_WITHOUT_LEVEL = {
+    "Database.former_ids", "Database.copy_of", "User.grants",
+    "Database.closed_clusters", "WriteRequest.value_rules_digest",
 }  # fmt: skip
 
 
@@ -153,3 +163,42 @@ async def test_joining_node_redirects_to_leader_before_level_check() -> None:
     proposals = build_proposer(log, Clock(), lambda: ClusterLevel(level=1))
     with pytest.raises(NotLeader):
         await proposals.propose(timeout_s=1, append_audit_entries={}, level=2)
+
+
+def test_each_field_that_the_last_release_lacks_has_a_level() -> None:
+    """An older node stops at a log entry with an unknown field."""
+    baseline = DescriptorPool()
+    for file in FileDescriptorSet.FromString((ROOT / "tests/compat/upgrade/protocol.binpb").read_bytes()).file:
+        baseline.Add(file)
+
+    def set_new_fields(message: Descriptor, parents: tuple[Descriptor, ...] = ()) -> Iterator[tuple[str, dict]]:
+        old_fields = baseline.FindMessageTypeByName(message.full_name).fields_by_number
+        for field in message.fields:
+            if field.message_type is not None and field.message_type.GetOptions().map_entry:
+                if field.number not in old_fields:
+                    yield f"{message.name}.{field.name}", {field.name: {"a": b"a"}}
+                continue
+            if field.number not in old_fields:
+                value = {field.TYPE_MESSAGE: {}, field.TYPE_BYTES: b"a", field.TYPE_STRING: "a"}.get(field.type, 1)
+                variants = [(f"{message.name}.{field.name}", value)]
+            elif field.message_type is None or field.message_type in parents:
+                continue
+            else:
+                variants = set_new_fields(field.message_type, (*parents, message))
+            for name, value in variants:
+                yield name, {field.name: [value] if field.is_repeated else value}
+
+    new_fields = set_new_fields(Command.DESCRIPTOR)
+    without_level = {name for name, fields in new_fields if levels.get_required_level(Command(**fields)) < levels.LEVEL}
+    assert without_level == FIELDS_WITHOUT_LEVEL
+
+
+@pytest.mark.parametrize("level", [5, 6])
+async def test_optional_fields_wait_for_their_level(level: int) -> None:
+    log = FakeConsensus()
+    proposals = build_proposer(log, Clock(), lambda: ClusterLevel(level=level))
+    await proposals.propose(timeout_s=1, replace_definition={"statement_continues": True})
+    await proposals.propose(timeout_s=1, alter_schema={"database_id": 1})
+    step, change = log.proposed
+    assert (step.replace_definition.statement_continues, change.alter_schema.database_id) == (level == 6, level == 6)
+    assert (step.level, change.level) == ((6, 6) if level == 6 else (5, 0))
