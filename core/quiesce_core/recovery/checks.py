@@ -168,7 +168,9 @@ class DraftChecker:
             claimant, holder = claims.pop()
             if (claimant, index_name) not in self._refused_claims:
                 self._refused_claims.add((claimant, index_name))
-                detail = f"{holder} has the same key in the unique index `{index_name}`"
+                is_closed = self._attempt.closes_security and holder.cluster in self._live.schema.security.clusters
+                shown_holder = "a record of a security class" if is_closed else holder
+                detail = f"{shown_holder} has the same key in the unique index `{index_name}`"
                 self._add_obstacle(claimant, detail, self._list_index_fields(index_name), is_later_work=True)
                 claims += ((taker, claimant) for taker in self._sheet.list_key_takers(claimant, index_name))
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from quiesce.errors import SecurityClassClosed
+from quiesce.errors import SecurityClassClosed, UndoConflict
 from quiesce.records import RID
 from quiesce.v1.history_pb2 import GetHistoryRequest
 from quiesce_core.recovery.history import read_history
@@ -96,3 +96,14 @@ def test_undo_of_other_changes_works(site: ArchivedSite) -> None:
     ids = [site.run("UPDATE Note SET tag = 'wrong'"), site.run("DROP CLASS Note UNSAFE")]
     site.undo(ids)
     assert site.read(NOTE)["tag"] == "open"
+
+
+def test_conflict_does_not_name_the_closed_record_that_has_a_key(site: ArchivedSite) -> None:
+    site.sql("CREATE PROPERTY V.code STRING", "UPDATE Note SET code = 'a'", "UPDATE Staff SET code = 'b'")
+    site.sql("CREATE INDEX V.code ON V (code) UNIQUE")
+    statement_id = site.run("UPDATE Note SET code = 'c'")
+    site.sql("UPDATE Staff SET code = 'a'")
+    for closes_security, holder in ((True, "a record of a security class"), (False, STAFF)):
+        site.closes_security = closes_security
+        with pytest.raises(UndoConflict, match=f"{holder} has the same key"):
+            site.undo(statement_id)
