@@ -57,6 +57,8 @@ LOOKUP_LIMIT = 1_000
 # Ranges per `ReadRanges` request, and index entries per response.
 INDEX_RANGES = 1_000
 INDEX_PAGE_ENTRIES = 10_000
+# The size at which a `ReadRanges` response ends.
+INDEX_PAGE_BYTES = MEBIBYTE
 # Index entries that a query keeps in memory. Above this limit, the query scans the class instead.
 INDEX_CANDIDATES = 100_000
 # Requests per `Combine` call, and separate calls that a node executes as one batch.

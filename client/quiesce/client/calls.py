@@ -43,7 +43,14 @@ from quiesce.errors import (
     WrongCluster,
     wrap_errors_after_change,
 )
-from quiesce.limits import CLIENT_REQUESTS, INDEX_PAGE_ENTRIES, MESSAGE_BYTES, READ_RESPONSE_BYTES, is_truncated_by_size
+from quiesce.limits import (
+    CLIENT_REQUESTS,
+    INDEX_PAGE_BYTES,
+    INDEX_PAGE_ENTRIES,
+    MESSAGE_BYTES,
+    READ_RESPONSE_BYTES,
+    is_truncated_by_size,
+)
 from quiesce.records import arguments
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.credentials import Credentials
@@ -197,14 +204,10 @@ class CallDispatcher:
         Nothing shows that a unary response is arriving, and a probe waits behind it, so a large one on a slow link
         would look like a frozen node. The unary call therefore allows only what the link is known to carry in time.
         """
-        limit_bytes = request.max_response_bytes = self._unary_read_bytes
+        request.max_response_bytes = self._unary_read_bytes
         try:
             response = await self.call_with_retries(_UNARY_READS[type(request)], request, attempts)
-            if (
-                isinstance(request, GetRequest)
-                or limit_bytes >= READ_RESPONSE_BYTES
-                or not _is_cut_off(request, response)
-            ):
+            if isinstance(request, GetRequest) or not _is_cut_off(request, response):
                 return response
         except MaxResponseBytesExceeded:
             pass
@@ -407,8 +410,9 @@ class CallDispatcher:
 def _is_cut_off(request: LookupRequest | ReadRangesRequest, response: Any) -> bool:
     """Return whether a read may have stopped at the size that its request allows."""
     if isinstance(request, LookupRequest):
-        return is_truncated_by_size(request, response.matches)
-    return bool(response.continue_after) and len(response.entries) < (request.limit or INDEX_PAGE_ENTRIES)
+        return request.max_response_bytes < READ_RESPONSE_BYTES and is_truncated_by_size(request, response.matches)
+    is_short = bool(response.continue_after) and len(response.entries) < (request.limit or INDEX_PAGE_ENTRIES)
+    return is_short and request.max_response_bytes < INDEX_PAGE_BYTES
 
 
 def _knows_leader(status: node_pb2.NodeStatus) -> bool:

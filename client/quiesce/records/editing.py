@@ -9,6 +9,7 @@ import msgspec
 from quiesce.records.decoding import MAX_FIELD_TYPES_BYTES, choose_field_decoder, decode_document, split_document
 from quiesce.records.encoding import encode_document
 from quiesce.records.shapes import SHAPE_SEPARATOR, parse_field_types
+from quiesce.records.temporary_ids import keep_temporary_links
 
 _encode_json = msgspec.json.Encoder().encode
 
@@ -39,7 +40,11 @@ class BodyEditor:
         Raises:
             InvalidDocument: a value cannot be encoded.
         """
-        new_fields = split_document(encode_document(values))
+        encoded = encode_document(values)
+        new_fields = split_document(encoded)
+        if b":-" in encoded:
+            for name in values.keys() & self.fields.keys():
+                new_fields[name] = msgspec.Raw(keep_temporary_links(bytes(self.fields[name]), bytes(new_fields[name])))
         new_types = bytes(new_fields.pop("@fieldTypes", b""))
         fields: dict[str, Any] = {**dict.fromkeys(first_names), **self.fields, **new_fields}
         is_short = len(self._field_types) + len(new_types) <= MAX_FIELD_TYPES_BYTES

@@ -61,6 +61,14 @@ def find_temporary_links(body: bytes) -> set[RID]:
     return {RID(text.decode()) for text in _QUOTED_ID.findall(body)}
 
 
+def keep_temporary_links(old_json: bytes, new_json: bytes) -> bytes:
+    """Remove the escapes from the links of a value that decoding or a conversion has made strings, such as map keys."""
+    for link in find_temporary_links(old_json):
+        if (escaped := escape_temporary_id(link)) and escaped not in old_json:
+            new_json = new_json.replace(escaped, b'"%b"' % link.encode())
+    return new_json
+
+
 def find_embedded_ids(body: bytes) -> set[RID]:
     """Return the ids with a negative position that are only a part of a string, and so are never replaced."""
     return {RID(text.decode()) for _, text in _EMBEDDED_ID.findall(body) if text} if b":-" in body else set()

@@ -26,7 +26,7 @@ from quiesce.errors import (
     UnknownRecordCluster,
 )
 from quiesce.indexing import IndexPlan, plan_index
-from quiesce.limits import INDEX_PAGE_ENTRIES, LOOKUP_LIMIT, READ_CPU_S, READ_RESPONSE_BYTES
+from quiesce.limits import INDEX_PAGE_BYTES, INDEX_PAGE_ENTRIES, LOOKUP_LIMIT, READ_CPU_S, READ_RESPONSE_BYTES
 from quiesce.records.changes import ChangePosition
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.v1.audit_pb2 import AuditChainState, AuditEntry
@@ -63,7 +63,6 @@ STEP_BYTES = 64 << 10
 _RECORD_BYTES = 32
 # The maximum encoded size of a `LookupMatch`, excluding its records.
 _MATCH_BYTES = 24
-_RANGE_PAGE_BYTES = 1 << 20
 
 
 class StoreView:
@@ -381,7 +380,7 @@ class StoreView:
         plan = self._plan_index(schema, request.index_name)
         response = ReadRangesResponse(index=self.index)
         limit = min(request.limit or INDEX_PAGE_ENTRIES, INDEX_PAGE_ENTRIES)
-        page_bytes = min(max_bytes, _RANGE_PAGE_BYTES)
+        page_bytes = min(max_bytes, INDEX_PAGE_BYTES)
         wants_records = not request.entries_only
         rid_bytes = keys.ENTRY_RID.size
         response_bytes = _MATCH_BYTES

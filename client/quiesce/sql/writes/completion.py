@@ -29,12 +29,8 @@ _INTEGER = re.compile(rb"-?[0-9]{1,19}")
 _decode_key = msgspec.json.Decoder(list[msgspec.Raw]).decode
 
 
-def _is_left_to_node(type_name: str, value: Any) -> bool:
-    """Return whether a value is sent without conversion."""
-    if isinstance(value, RID):
-        # As a string, a temporary id would not be replaced with the final id.
-        return type_name == "STRING" and value.position < -1
-    # The node refuses a container. SQL would unwrap it like the result of a subquery.
+def _is_container(_type_name: str, value: Any) -> bool:
+    """Return whether a value is left for the node to refuse. SQL would unwrap it like the result of a subquery."""
     return isinstance(value, dict) or is_collection(value)
 
 
@@ -73,7 +69,7 @@ class WriteCompletion:
         self._schema = schema
         meter = SizeMeter()
         self._context = EvaluationContext(LinkCache(find_no_records, meter), meter, schema)
-        self._converter = PropertyConverter(self._context, _is_left_to_node)
+        self._converter = PropertyConverter(self._context, _is_container)
         self._operations = list(operations)
         self._waiting_updates: dict[int, _WaitingUpdate] = {}
 
@@ -176,7 +172,7 @@ class WriteCompletion:
             return True
 
         def is_stored_scalar(type_name: str, scalar: Any) -> bool:
-            return (type_name, to_hashable(scalar)) in stored_scalars or _is_left_to_node(type_name, scalar)
+            return (type_name, to_hashable(scalar)) in stored_scalars or _is_container(type_name, scalar)
 
         with suppress(UnfitValue, StatementNotSupported):
             PropertyConverter(self._context, note_scalar).convert_field(owner, name, stored_value)

@@ -469,7 +469,10 @@ def test_temporary_id_replaces_links_but_not_text(site: Site, route: str) -> Non
     text = str(new_id)
     texts = {"note": text, "code": text, "tags": {text}, "nested": {text: [text]}}
     links = {"me": new_id, "mixed": [new_id, text], "host": text, "status": new_id}
-    operations = [create(texts | links, class_name="Event", temporary_id=new_id)]
+    site.sql.run("CREATE PROPERTY Event.votes EMBEDDEDMAP LONG")
+    maps = {"votes": {new_id: 5}, "ranks": {new_id: 5}}
+    others = {"part": Document({"a": 1})}
+    operations = [create(texts | links | maps | others, class_name="Event", temporary_id=new_id)]
     if route == "write":
         site.database.write(operations)
     else:
@@ -477,6 +480,8 @@ def test_temporary_id_replaces_links_but_not_text(site: Site, route: str) -> Non
     [event] = site.database.scan(class_name="Event")
     assert {name: event[name] for name in texts} == texts
     assert [event[name] for name in links] == [event.rid, [event.rid, text], event.rid, event.rid]
+    assert type(event["status"]) is str
+    assert [event[name] for name in maps] == [{event.rid: 5}] * 2
 
 
 @pytest.mark.parametrize("zone", ["UTC"])
