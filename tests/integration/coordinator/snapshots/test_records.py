@@ -380,14 +380,14 @@ async def test_manifest_has_assertions_only_for_readers_of_all_databases(site: S
     site.repository.publish_manifest(replace(manifest, snapshot_id="s2"))
     location = site.repository.location
     service = make_snapshots_service(make_pruner(InProcessCluster(), location, int), location, int)
-    for role, databases, settings in (
-        (ROLE_OPERATOR, (), "{}"),
-        (ROLE_READER, ("a",), "{}"),
-        (ROLE_READER, (), "secret"),
+    for role, databases, policies in (
+        (ROLE_OPERATOR, (), [PolicyDocument("nightly", "{}")]),
+        (ROLE_READER, ("a",), []),
+        (ROLE_READER, (), [PolicyDocument("nightly", "secret")]),
     ):
         log_in(role, databases=databases)
         details = await service.Get(GetSnapshotRequest(snapshot_id="s2"), NO_CONTEXT)
-        assert decode_manifest(details.manifest).policies == [PolicyDocument("nightly", settings)]
+        assert decode_manifest(details.manifest).policies == policies
 
 
 async def test_https_proxy_does_not_capture_calls(site: ServedRepositories, monkeypatch: pytest.MonkeyPatch) -> None:
