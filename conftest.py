@@ -53,13 +53,14 @@ def pytest_cmdline_main(config: pytest.Config):
 
 
 @pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Put the files of the other tests between the files with scenarios. They use the CPU while these wait."""
-    positions = {}
-    for are_scenarios, share in ((True, _SHARE_WITH_SCENARIOS), (False, 1)):
-        paths = dict.fromkeys(item.path for item in items if item.nodeid.startswith("tests/e2e/") == are_scenarios)
-        positions |= {path: share * number / len(paths) for number, path in enumerate(paths)}
-    items.sort(key=lambda item: positions[item.path])
+    if _is_default_run(config):
+        positions = {}
+        for are_scenarios, share in ((True, _SHARE_WITH_SCENARIOS), (False, 1)):
+            paths = dict.fromkeys(item.path for item in items if item.nodeid.startswith("tests/e2e/") == are_scenarios)
+            positions |= {path: share * number / len(paths) for number, path in enumerate(paths)}
+        items.sort(key=lambda item: positions[item.path])
 
 
 class _FailurePrinter:
