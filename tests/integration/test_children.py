@@ -231,6 +231,7 @@ async def test_suspended_fork_server_is_resumed_and_keeps_its_children() -> None
         assert not is_dead(child.pid)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_killed", [True, False])
 async def test_dead_or_hung_fork_server_is_replaced(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_killed: bool

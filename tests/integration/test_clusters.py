@@ -20,7 +20,7 @@ CLUSTERS: dict[str, Callable[[Path], AnyCluster]] = {
 
 
 @pytest.mark.parametrize("kind", CLUSTERS)
-@pytest.mark.extended
+@pytest.mark.long
 def test_clusters_conform(kind: str, tmp_path: Path) -> None:
     with CLUSTERS[kind](tmp_path) as cluster, cluster.client() as client:
         check_writes(client)

@@ -110,6 +110,7 @@ def site(cluster: Cluster) -> Iterator[ExampleSite]:
 EXAMPLES = sorted(find_examples(), key=needs_backups)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("test", EXAMPLES, ids=lambda test: test.name.removeprefix("quiesce."))
 def test_example(site: ExampleSite, test: doctest.DocTest, tmp_path: Path) -> None:
     site.reset_cluster()

@@ -228,6 +228,7 @@ def test_imports_above_the_default_limit_of_nginx_name_it(ingress: Ingress, tmp_
             coordinator.orientdb_files.import_file(export, database="uploaded")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("answer", "error", "message"),
     [

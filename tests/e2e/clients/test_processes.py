@@ -105,6 +105,7 @@ def test_program_succeeds_silently(cluster: Cluster, name: str) -> None:
     assert (code, output) == (0, ""), output
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "name", ["fork_beside_calling_thread", "unsafe_fork_in_transaction", "unsafe_fork_in_event_loop"]
 )
@@ -115,6 +116,7 @@ def test_child_of_busy_process_survives(cluster: Cluster, name: str) -> None:
     assert (code, output) == (0, ""), output
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("steps", "is_warned"),
     [

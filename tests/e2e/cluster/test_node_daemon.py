@@ -268,6 +268,7 @@ async def test_writes_continue_with_one_node_drained_and_another_dead(nodes, clu
         assert f"node {dead_id}" in str(error)
 
 
+@pytest.mark.long
 async def test_a_node_killed_while_it_is_drained_returns_to_service_by_itself(nodes, cluster):
     leader_id = await leader_of(nodes)
     out_id = next(node_id for node_id in nodes if node_id != leader_id)

@@ -72,6 +72,7 @@ def test_lock_file_names_no_mirror() -> None:
     assert hosts == {"pypi.org", "files.pythonhosted.org"}
 
 
+@pytest.mark.long
 def test_pytest_says_what_to_run_if_the_project_is_not_installed(tmp_path: Path) -> None:
     venv.create(tmp_path, symlinks=True)
     run(f"uv pip install --python {tmp_path} pytest").check_returncode()

@@ -369,6 +369,7 @@ def test_runbooks(incidents: tuple[Callable[[ProductionReader], None], ...], tmp
             incident(reader)
 
 
+@pytest.mark.long
 @pytest.mark.promise("P15", fault="the site is lost under writes")
 def test_production_guide_then_runbook_keeps_writes_users_and_alarms(tmp_path: Path) -> None:
     """P15, for an operator who does only what the two pages say."""

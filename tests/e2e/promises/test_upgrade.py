@@ -23,7 +23,7 @@ def test_node_upgrades_under_load_and_rolls_back(tmp_path: Path) -> None:
         upgrade.to(this)
 
 
-@pytest.mark.extended
+@pytest.mark.long
 @pytest.mark.promise("P31", fault="each node is replaced, and one is rolled back")
 @pytest.mark.timeout(600)
 def test_cluster_upgrades_under_load_and_rolls_back_while_its_level_is_held(tmp_path: Path) -> None:

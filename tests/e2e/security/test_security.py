@@ -105,6 +105,7 @@ def test_revoked_token_is_refused_everywhere(cluster: Cluster) -> None:
             until(lambda: all(refused() for _ in range(6)), 10, "all nodes refuse the token")
 
 
+@pytest.mark.long
 def test_a_user_keeps_its_limits_through_a_restart(cluster: Cluster) -> None:
     def has_creation(entries: Iterable[AuditEntry]) -> bool:
         return any(entry.call == "Databases/Create" and entry.subject.get("name") == "shop" for entry in entries)

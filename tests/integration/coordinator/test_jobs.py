@@ -99,6 +99,7 @@ async def test_users_do_not_share_request_ids(tmp_path: Path, kind: str) -> None
     assert job_ids[0] == job_ids[2] != job_ids[1]
 
 
+@pytest.mark.long
 @every_kind
 @pytest.mark.parametrize("end", ["die", "stop", "goes on unaware"])
 async def test_next_coordinator_takes_over(tmp_path: Path, kind: str, end: str) -> None:

@@ -123,7 +123,7 @@ async def test_concurrent_lookups_share_calls_and_need_no_thread(shop: Shop, thr
     assert shop.responses["Lookup"] + shop.responses["Get"] < ITEMS
 
 
-@pytest.mark.extended
+@pytest.mark.long
 async def test_cached_plan_gives_the_rows_of_the_general_executor_for_any_value(shop: Shop) -> None:
     values = [
         3, "3", 3.0, 3.5, None, True, 1 << 40, "name3", "NAME3", "b", Decimal(3), date(2026, 1, 2), "2026-01-02",

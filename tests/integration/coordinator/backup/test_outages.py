@@ -44,6 +44,7 @@ async def outlast_step_timeout(runner: JobRunner, step: str) -> None:
     assert runner.job.step == step, runner.job
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("step", "path"), [("check", "/writers/"), ("publish", "/snapshots/")])
 async def test_step_waits_for_the_bucket(leading: LeadingJobs, bucket: str, proxy: Proxy, step: str, path: str) -> None:
     with proxy.failing(Fault.UNAVAILABLE, "PUT", path):

@@ -67,6 +67,7 @@ HOLD = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("step", HOLD)
 async def test_another_coordinator_resumes_from_any_step(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str

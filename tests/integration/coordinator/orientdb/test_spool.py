@@ -100,7 +100,7 @@ def test_leftovers_are_removed_unless_spool_is_locked(tmp_path: Path) -> None:
             pass
 
 
-@pytest.mark.extended
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("on_error", "error", "text"),
     [

@@ -149,6 +149,7 @@ def get_first_pack_name(manifest: Manifest) -> str:
     return storage.format_pack_name(manifest.packs[0].digest)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("small_groups")
 async def test_each_kept_object_is_renewed_once_and_released_objects_are_not(site: LockedSite) -> None:
     repository = site.repository
@@ -182,6 +183,7 @@ async def test_backup_does_not_lock_the_packs_that_were_just_renewed(site: Locke
     assert site.list_locked_names().count(shared_name) == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("restarts", [False, True])
 async def test_interrupted_renewal_skips_the_finished_snapshots(site: LockedSite, restarts: bool) -> None:
     first, second = site.back_up("s1"), site.back_up("s2")
@@ -261,6 +263,7 @@ async def test_snapshot_behind_a_delete_marker_is_still_renewed(site: LockedSite
     assert site.describe_incidents().endswith(": s1")
 
 
+@pytest.mark.long
 async def test_snapshot_that_is_hidden_only_during_a_renewal_is_reported(
     site: LockedSite, monkeypatch: pytest.MonkeyPatch
 ) -> None:

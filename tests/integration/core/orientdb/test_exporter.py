@@ -112,7 +112,7 @@ async def test_template_survives_round_trip(cluster: InProcessCluster, tmp_path:
     assert json.dumps(ours) == json.dumps(model)
 
 
-@pytest.mark.extended
+@pytest.mark.long
 async def test_the_same_content_gives_the_same_bytes(
     cluster: InProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -410,6 +410,7 @@ def create_notes(kind: str) -> list[str]:
     return [*statements[kind], "CREATE PROPERTY Note.n INTEGER", "CREATE INDEX Note.n UNIQUE"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("interrupted_call", ["", "write", "replace_definition"])
 @pytest.mark.parametrize(("old_kind", "new_kind"), list(permutations(["document", "vertex", "edge"], 2)))
 def test_class_returns_although_its_name_was_given_to_another_kind_of_class(

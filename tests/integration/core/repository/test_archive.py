@@ -233,7 +233,7 @@ def test_a_predicted_id_does_not_move_the_start_of_a_statement(repository: Repos
             find_statements(read_timeline(archive), {derive_statement_id(index, 0)}, database)
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_the_largest_command_fits_behind_a_full_file(repository: Repository) -> None:
     changes = [make_change(1), make_change(2), make_change(2, database_id=2)]
     changes[0].clusters[0].bodies[0] = random.randbytes(archive_format.FILE_BYTES - 1_000)

@@ -167,6 +167,7 @@ def archive_packs_and_tables(repository: Repository, proxy: Proxy, storage_class
     return set(proxy.archived)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("storage_class", "state"),
     [("GLACIER", "cold"), ("DEEP_ARCHIVE", "thawed"), ("GLACIER", "encrypted"), ("INTELLIGENT_TIERING", "thawed")],

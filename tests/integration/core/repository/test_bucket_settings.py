@@ -181,6 +181,7 @@ def test_malformed_credentials_file_does_not_fail_a_running_job(s3: S3Server, mo
 VARIABLES = {"AWS_ACCESS_KEY_ID": KEY, "AWS_SECRET_ACCESS_KEY": SECRET}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("settings", "pattern"),
     [

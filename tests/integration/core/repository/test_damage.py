@@ -152,6 +152,7 @@ def packed(raw: bytes) -> bytes:
     return b"QPT\x02" + frame
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "make",
     [

@@ -140,6 +140,7 @@ def test_the_check_of_locks_covers_the_change_files_of_a_snapshot(s3: S3Server, 
     check_locks(repository, manifest, clock_ms(), lambda _done, _total: None)
 
 
+@pytest.mark.long
 def test_deleted_objects_are_readable_in_the_past_and_can_be_stored_again(
     address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -218,6 +219,7 @@ def test_lock_is_extended_once_per_quarter_period(address: str, monkeypatch: pyt
     check_locks(repository, repository.read_manifest("s2"), clock_ms(), lambda _done, _total: None)
 
 
+@pytest.mark.long
 @given(st.integers(0, 1 << 42), st.integers(1, 3_650))
 def test_a_lock_lasts_up_to_a_quarter_longer(at_ms: int, days: int) -> None:
     assert days * DAY_MS <= compute_lock_end_ms(at_ms, days) - at_ms < days * DAY_MS * 5 // 4

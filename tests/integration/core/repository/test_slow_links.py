@@ -89,6 +89,7 @@ def find_problem(store: ObjectStore) -> str:
     return wait.problem if wait else ""
 
 
+@pytest.mark.long
 def test_active_transfer_may_exceed_the_idle_timeout(bucket_server: BucketServer) -> None:
     with running_proxy(bucket_server.endpoint) as proxy:
         store = open_store(parse_repository_address(bucket_server.address(os.urandom(8).hex(), proxy.endpoint)))
@@ -153,6 +154,7 @@ def test_interrupted_listing_resumes(store: ObjectStore, proxy: Proxy, s3: S3Ser
         assert listing.result(60) == names
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("outage", OUTAGES)
 def test_every_operation_outlasts_an_outage(
     store: ObjectStore, proxy: Proxy, outage: str, monkeypatch: pytest.MonkeyPatch

@@ -344,7 +344,7 @@ def test_bit_flips_in_log(killed: KilledNode, tmp_path: Path) -> None:
             flip_bit(path, bit)
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_bit_flips_in_tables_and_wals(killed: KilledNode, truth: object, tmp_path: Path) -> None:
     rng = random.Random(FLIPS)
     candidates = [path for path in files(killed.path) if path.parts[0] != "raft" and path.suffix in (".sst", ".log")]

@@ -93,7 +93,7 @@ async def test_a_short_grace_needs_purge_unless_nothing_is_deleted(coordinator: 
 
 
 @pytest.mark.parametrize("seed", range(6))
-@pytest.mark.extended
+@pytest.mark.long
 async def test_concurrent_calls_without_purge_leave_pinned_and_last_snapshots(
     coordinator: Coordinator, seed: int
 ) -> None:

@@ -117,7 +117,7 @@ async def site(tmp_path: Path) -> WatchedRetention:
     return site
 
 
-@pytest.mark.extended
+@pytest.mark.long
 @pytest.mark.parametrize("backups_between_readings", [1, 2, 9])
 async def test_retention_is_not_reported(site: WatchedRetention, backups_between_readings: int) -> None:
     for number in range(1, 19):
