@@ -141,7 +141,7 @@ class StatementUnfinished(StatementRunning):
 
     template = (
         "Statement {statement} has not finished. If it is only stalled, it would keep writing after the undo. Nothing "
-        "was changed. If it has failed, or you have stopped its client, retry the undo with `force=True`."
+        "was changed. If it has ended, or you have stopped its client, retry the undo with `force=True`."
     )
 
 
