@@ -14,6 +14,7 @@ import signal
 import sys
 import threading
 import time
+from types import FrameType
 
 from quiesce.caching import cache_once
 from quiesce.durations import LOCAL_POLL_S
@@ -26,8 +27,7 @@ def repeat_ignored_interrupts() -> None:
 
     def handle_ignored_error(ignored: sys.UnraisableHookArgs) -> None:
         if _is_lost_interrupt(ignored):
-            # Not `threading.Thread`, whose `start` waits for the thread, and could be interrupted again.
-            _thread.start_new_thread(_repeat_interrupt, (threading.get_ident(),))
+            _repeat_interrupt()
         else:
             previous_hook(ignored)
 
@@ -42,18 +42,31 @@ def _is_lost_interrupt(ignored: sys.UnraisableHookArgs) -> bool:
     return main_thread.is_alive()
 
 
-def _repeat_interrupt(main_thread_id: int) -> None:
-    """Interrupt the main thread once it has left the hook. If that hits another finalizer, the hook runs again."""
-    while _is_in_hook(main_thread_id):
-        # This polls, because the interpreter does not announce that a thread has left the hook.
-        time.sleep(LOCAL_POLL_S)
-    if sys.platform == "win32":
-        _thread.interrupt_main()
-    else:
-        # Unlike `interrupt_main`, a real signal also ends a blocking system call.
-        signal.pthread_kill(main_thread_id, signal.SIGINT)
+def _repeat_interrupt() -> None:
+    """Raise KeyboardInterrupt once, when the main thread has left the hook. In another finalizer, the hook runs again.
 
+    One signal is not enough. The thread that sends it often gets the GIL because the main thread is about to block, and
+    a signal that arrives just before a system call does not end it. So signals are sent until one has been handled.
+    """
+    is_raised = False
 
-def _is_in_hook(thread_id: int) -> bool:
-    frame = sys._current_frames().get(thread_id)  # noqa: SLF001 - documented, despite its name
-    return frame is not None and frame.f_globals.get("__name__") == __name__
+    def raise_interrupt(_number: int, frame: FrameType | None) -> None:
+        nonlocal is_raised
+        if frame is None or frame.f_globals.get("__name__") != __name__:
+            is_raised = True
+            signal.signal(signal.SIGINT, previous_handler)
+            raise KeyboardInterrupt
+
+    def send_signals(main_thread_id: int) -> None:
+        # The program may have installed a handler of its own meanwhile.
+        while signal.getsignal(signal.SIGINT) is raise_interrupt and not is_raised:
+            if sys.platform == "win32":
+                _thread.interrupt_main()
+            else:
+                # Unlike `interrupt_main`, a real signal also ends a blocking system call.
+                signal.pthread_kill(main_thread_id, signal.SIGINT)
+            time.sleep(LOCAL_POLL_S)
+
+    previous_handler = signal.signal(signal.SIGINT, raise_interrupt)
+    # Not `threading.Thread`, whose `start` waits for the thread, and could be interrupted again.
+    _thread.start_new_thread(send_signals, (threading.get_ident(),))

@@ -41,13 +41,21 @@ class Interrupted:
 
 def run():
     Interrupted()
-    # A signal that arrives just before a sleep begins does not end that sleep.
-    for _ in range(300):
-        time.sleep(0.1)
-    return 0
+    time.sleep(3600)
 
 cli.run = run
 main()
+"""
+# The first signal has the effect of one that arrives just before the sleep begins: it is noted, but wakes nobody.
+_EARLY_SIGNAL = """
+import _thread, signal, time
+
+def note_signal(*_, send=signal.pthread_kill):
+    signal.pthread_kill = send
+    time.sleep(0.2)
+    _thread.interrupt_main()
+
+signal.pthread_kill = note_signal
 """
 # -E ignores PYTHONUNBUFFERED, so that the output needs a flush.
 _PYTHON = (sys.executable, "-E", "-c")
@@ -61,8 +69,10 @@ def test_finalization_cannot_change_the_exit_code(code: int) -> None:
     assert result.stdout.split() == ["command", "thread", "cleanup"]
 
 
-def test_ctrl_c_that_hits_a_finalizer_ends_a_command_without_a_client() -> None:
-    result = subprocess.run([*_PYTHON, _INTERRUPTED_FINALIZER], capture_output=True, text=True, check=False)
+@pytest.mark.parametrize("prelude", ["", _EARLY_SIGNAL], ids=["plain", "early-signal"])
+def test_ctrl_c_that_hits_a_finalizer_ends_a_command_without_a_client(prelude: str) -> None:
+    command = [*_PYTHON, prelude + _INTERRUPTED_FINALIZER]
+    result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
     assert (result.returncode, result.stderr) == (130, "")
 
 
