@@ -37,6 +37,8 @@ POLLING_FUNCTIONS = {
     "CompletionQueueServer._wait_for_events",
     "CompletionQueueServer.handle_waiting_events",
 }
+# The log's clock is synchronized at intervals, so the slower the machine, the more of the writes call these.
+PERIODIC_FUNCTIONS = {"LogClock.observe", "PeerClocks.get_quorum_time_ms", "Peers.get_quorum_time_ms"}
 REPETITIONS = 100
 
 
@@ -82,7 +84,7 @@ def count_calls(send: Callable[[], object], calls: list[str]) -> Counter[str]:
         send()
         boundaries.append(len(calls))
     samples = [Counter(calls[start:end]) for start, end in itertools.pairwise(boundaries)]
-    functions = {function for sample in samples for function in sample}
+    functions = {function for sample in samples for function in sample} - PERIODIC_FUNCTIONS
     counts = {function: statistics.median_low(sample[function] for sample in samples) for function in functions}
     return +Counter(counts)
 
