@@ -74,6 +74,7 @@ EXTRA_DIGITS = "some numbers from 10⁷, such as `3e10`"
 BLANK_LINKS = "a blank string or a document compared with a link"
 DECIMAL_TEXTS = "a DECIMAL equal to a string with more or fewer zeros"
 COLLATED_BETWEEN = "`COLLATE ci` in BETWEEN"
+FRACTIONAL_BOUNDS = "an integer BETWEEN fractions"
 COLLATED_MEMBERS = "`COLLATE ci` in IN, NOT IN, CONTAINS and the like"
 LOST_COLLATION = "`COLLATE ci` in `links CONTAINS (condition)`, `links[condition]` and `FROM (SELECT *, …)`"
 EMBEDDED_VERTICES = "`.out()` and the like of a collection with documents"
@@ -95,6 +96,7 @@ ALL_DIFFERENCES = (
     TEXT_OF_OBJECTS, BYTES, SURROGATES, NULL_IN_METHODS, SMALL_AVERAGE, MIXED_ORDER, DEFINED_PATHS, BAGS, ORDERED_THIS,
     NULL_CHAINS, GRAPH_OPERANDS, LOADED_LINKS, LINKED_DOCUMENTS, EXTRA_DIGITS, BLANK_LINKS, EMBEDDED_VERTICES,
     DECIMAL_TEXTS, COLLATED_BETWEEN, COLLATED_MEMBERS, LOST_COLLATION, COLLECTED_EDGES, AFTERNOONS, WIDENED_FRACTIONS,
+    FRACTIONAL_BOUNDS,
 )  # fmt: skip
 
 _ORDERING = ("<", "<=", ">", ">=", "BETWEEN")
@@ -434,7 +436,7 @@ def _inspect_pair(operator: str, left: Any, right: Any, whole: Any, *, is_nested
         yield TIME_TEXTS
     yield from _inspect_text_pair(operator, left, right)
     if operator in _ORDERING:
-        yield from _inspect_ordered_pair(left, right)
+        yield from _inspect_ordered_pair(operator, left, right)
     # Behind a link, OrientDB compares the first field of a document.
     has_field = any(
         isinstance(side, Document) and other in side.values() for side, other in permutations((left, right))
@@ -457,7 +459,9 @@ def _inspect_pair(operator: str, left: Any, right: Any, whole: Any, *, is_nested
         yield SUBQUERIES
 
 
-def _inspect_ordered_pair(left: Any, right: Any) -> Iterator[str]:
+def _inspect_ordered_pair(operator: str, left: Any, right: Any) -> Iterator[str]:
+    if operator == "BETWEEN" and isinstance(left, int) and is_number(right) and 0 < abs(left - float(right)) < 1:
+        yield FRACTIONAL_BOUNDS
     if isinstance(left, bytes) and left == right:
         yield BYTES
     if isinstance(left, RID) and isinstance(right, Document):

@@ -232,19 +232,11 @@ def is_between(value: Any, low: Any, high: Any) -> bool:
     """Return whether `value BETWEEN low AND high`."""
     if type(value) is type(low) is type(high) is int:
         return bool(low <= value <= high)
-    order_to_low = compare_values(value, _convert_bound(low, value))
-    order_to_high = compare_values(value, _convert_bound(high, value))
+    order_to_low = compare_values(value, low)
+    order_to_high = compare_values(value, high)
     if order_to_low is None or order_to_high is None:
         return False
     return order_to_low >= 0 and order_to_high <= 0
-
-
-def _convert_bound(bound: Any, value: Any) -> Any:
-    """If `value` is a number, convert the bound to its type. As in OrientDB, `1 BETWEEN 1.5 AND 2` is thus true."""
-    try:
-        return convert(bound, get_type(value)) if is_number(value) else bound
-    except ValueError:
-        return bound
 
 
 def _make_order_test(accept: Callable[[int], bool]) -> Callable[[Any, Any], bool]:

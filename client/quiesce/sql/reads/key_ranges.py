@@ -294,13 +294,7 @@ class KeyRangeBuilder:
         self._check_field(index_field, needs_order=True)
         first = _locate_constant(index_field, low, self._schema, needs_order=True)
         last = _locate_constant(index_field, high, self._schema, needs_order=True)
-        ranges = [KeyInterval(first.equal.begin, last.equal.end), *first.exceptions, *last.exceptions]
-        if index_field.key_type in NUMBER_TYPES:
-            for bound in (low, high):
-                # When it tests an integer, BETWEEN truncates fractional bounds.
-                if bound is not _UNKNOWN and get_type(bound) in FRACTION_KEY_TYPES:
-                    ranges += self._build_equal_ranges(index_field, int(bound))
-        return ranges
+        return [KeyInterval(first.equal.begin, last.equal.end), *first.exceptions, *last.exceptions]
 
     def _check_field(self, index_field: IndexField, *, needs_order: bool) -> None:
         name = index_field.name

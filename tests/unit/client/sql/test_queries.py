@@ -296,6 +296,14 @@ def test_integers_never_wrap_around(expression: str, expected: object) -> None:
     assert (row["n"], type(row["n"])) == (expected, type(expected))
 
 
+@pytest.mark.parametrize(("low", "high"), [("1.5", "2"), ("-3", "-1.5"), ("'0.5'.asDecimal()", "2.5d")])
+def test_between_keeps_the_fractions_of_its_bounds(low: str, high: str) -> None:
+    people = create_people()
+    numbers = "select n from (select [-2, -1, 0, 1, 2, 3] as n unwind n)"
+    expected = [row["n"] for row in people.run(f"{numbers} where n >= {low} and n <= {high}")]
+    assert [row["n"] for row in people.run(f"{numbers} where n between {low} and {high}")] == expected != []
+
+
 def test_a_fraction_keeps_its_digits_in_a_wider_type() -> None:
     people = create_people()
     for expression, expected in (
