@@ -48,7 +48,7 @@ def find_revoked_access(repository: Repository, snapshot: Manifest, until: Chang
     window = compute_window(repository)
     timeline = window.get_timeline(snapshot.timeline_id)
     position = until or get_snapshot_position(snapshot)
-    successors = list(_find_successors(window, snapshot, position))
+    successors = list(_find_successors(window, snapshot))
     if not successors and timeline.end <= position:
         end = _read_end(timeline, snapshot, position, accounts={})
         return RevokedAccess(known_until_ms=end.time_ms, is_current=end.is_current)
@@ -60,7 +60,15 @@ def find_revoked_access(repository: Repository, snapshot: Manifest, until: Chang
         return RevokedAccess()
 
     ends = [_read_end(timeline, snapshot, position, accounts)]
-    ends += (_read_end(successor, successor.snapshots[-1], ChangePosition(0), None) for successor in successors)
+    for successor, fork in successors:
+        end = _read_end(successor, successor.snapshots[-1], ChangePosition(0), None)
+        if (
+            fork < position
+            and end.accounts is not None
+            and (inherited := _read_accounts_at(timeline, fork)) is not None
+        ):
+            end = end._replace(accounts=_merge_branches(inherited, accounts, end.accounts))
+        ends.append(end)
     revoked = RevokedAccess(
         known_until_ms=max(end.time_ms for end in ends), is_current=all(end.is_current for end in ends)
     )
@@ -91,17 +99,15 @@ def revoke_access(accounts: Sequence[Account], revoked: RevokedAccess) -> list[A
         del user.tokens[:]
         user.tokens.extend(tokens)
         if revocation.HasField("remaining"):
-            for field in ("roles", "databases", "grants", "locked"):
-                user.ClearField(field)
-            user.MergeFrom(revocation.remaining)
+            _set_rights(user, revocation.remaining)
     return remaining
 
 
 # --- the accounts at the end of the backups
 
 
-def _find_successors(window: RecoveryWindow, snapshot: Manifest, position: ChangePosition) -> Iterator[Timeline]:
-    """Yield the timelines of the clusters that have replaced a snapshot's cluster, and inherited a position from it."""
+def _find_successors(window: RecoveryWindow, snapshot: Manifest) -> Iterator[tuple[Timeline, ChangePosition]]:
+    """Yield the timelines of the clusters that have replaced a snapshot's cluster, and the position they inherited."""
     try:
         history = LineageRule(window).select_timelines(snapshot.cluster_name)
     except SeveralClusters, UnknownSnapshot, DamagedObject:
@@ -114,8 +120,8 @@ def _find_successors(window: RecoveryWindow, snapshot: Manifest, position: Chang
     for timeline in history:
         ancestors = timeline.snapshots[-1].ancestors
         indexes = [ancestor.index for ancestor in ancestors if ancestor.cluster_id == snapshot.cluster_id]
-        if indexes and position.last_whole_index <= indexes[0] and not window.is_abandoned(timeline):
-            yield timeline
+        if indexes and not window.is_abandoned(timeline):
+            yield timeline, ChangePosition(indexes[0])
 
 
 def _has_taken_over(manifest: Manifest, cluster_id: str) -> bool:
@@ -157,6 +163,19 @@ def _read_end(timeline: Timeline, base: Manifest, position: ChangePosition, acco
     return _TimelineEnd(accounts, time_ms, is_current)
 
 
+def _read_accounts_at(timeline: Timeline, position: ChangePosition) -> _Accounts | None:
+    """Return the accounts at a position, or None if the repository no longer has them."""
+    for snapshot in reversed(timeline.snapshots):
+        start = get_snapshot_position(snapshot)
+        if start <= position and snapshot.user_table is not None:
+            with suppress(*_ARCHIVE_ERRORS):
+                accounts = _read_snapshot_accounts(timeline.archive.repository, snapshot)
+                _replay_accounts(accounts, ChangeRange(timeline.archive, start, position))
+                return accounts
+            break
+    return None
+
+
 def _read_snapshot_accounts(repository: Repository, snapshot: Manifest) -> _Accounts:
     return {account.user.name: account for account in read_user_table(repository, snapshot)}
 
@@ -172,6 +191,38 @@ def _replay_accounts(accounts: _Accounts, changes: ChangeRange) -> None:
 
 
 # --- the differences between two accounts
+
+
+def _merge_branches(inherited: _Accounts, restored: _Accounts, later: _Accounts) -> _Accounts:
+    """Return the `later` accounts of a successor, plus what the `restored` accounts gained after it had branched off.
+
+    The successor never had those users, tokens and rights, so their absence is no revocation.
+    """
+    merged = {}
+    for name, account in restored.items():
+        base = inherited.get(name)
+        if base is None or base.user.created_ms != account.user.created_ms:
+            merged[name] = account
+        elif name in later:
+            result = merged[name] = copy.deepcopy(later[name])
+            is_password_revoked = result.password_hash != base.password_hash == account.password_hash
+            if not is_password_revoked:
+                result.password_hash = account.password_hash
+            base_ids = {token.id for token in base.user.tokens}
+            result.user.tokens.extend(token for token in account.user.tokens if token.id not in base_ids)
+            if _copy_rights(result.user) == _copy_rights(base.user):
+                _set_rights(result.user, account.user)
+    return merged
+
+
+def _copy_rights(user: User) -> User:
+    return User(roles=user.roles, databases=user.databases, grants=user.grants, locked=user.locked)
+
+
+def _set_rights(user: User, source: User) -> None:
+    for field in ("roles", "databases", "grants", "locked"):
+        user.ClearField(field)
+    user.MergeFrom(_copy_rights(source))
 
 
 def _add_differences(
@@ -193,7 +244,7 @@ def _add_differences(
             revocation.token_ids.append(public_id)
 
     user = revocation.remaining if revocation.HasField("remaining") else account.user
-    current = User(roles=user.roles, databases=user.databases, grants=user.grants, locked=user.locked)
+    current = _copy_rights(user)
     remaining = copy.deepcopy(current)
     remaining.roles[:] = _intersect_roles(user.roles, later.user.roles)
     remaining.locked = user.locked or later.user.locked

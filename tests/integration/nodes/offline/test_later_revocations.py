@@ -190,6 +190,39 @@ def test_successor_counts_but_a_test_restore_does_not(revoked: ArchivedReplica, 
     assert load(plan(repository)) == build_account(tokens=[KEPT], locked=kind != "trial")
 
 
+# The account at the recovery point, at the end of a successor that branched off earlier, and after the restore.
+BRANCH_CASES = {
+    "token": ({"tokens": [KEPT, LEAKED, ADDED]}, {"tokens": [KEPT]}, {"tokens": [KEPT, ADDED]}),
+    "password": ({}, {"hashed": "new"}, {"hashed": ""}),
+    "own password": ({"hashed": "own"}, {"hashed": "new"}, {"hashed": "own"}),
+    "deleted": ({}, None, None),
+    "own user": ({"created_ms": 1}, None, {"created_ms": 1}),
+    "demoted": ({"roles": [ROLE_ADMIN]}, {"roles": [ROLE_READER]}, {"roles": [ROLE_READER]}),
+    "own role": ({"roles": [ROLE_ADMIN]}, {}, {"roles": [ROLE_ADMIN]}),
+}
+
+
+@pytest.mark.parametrize("case", BRANCH_CASES)
+def test_successor_from_an_earlier_point_revokes_what_it_inherited(source: ArchivedReplica, case: str) -> None:
+    own, later, expected = (None if fields is None else build_account(**fields) for fields in BRANCH_CASES[case])
+    source.back_up("s0")
+    store(source, build_account())
+    fork_index = source.replica.state.applied[0]
+    store(source, own)
+    restored = source.back_up("s1")
+    source.write_file()
+    successor = replace(
+        restored,
+        snapshot_id="s2",
+        cluster_id="c2",
+        log_position=replace(restored.log_position, index=fork_index + 1000),
+        ancestors=[Ancestor("c1", fork_index, source.end.position.log_index)],
+        user_table=put_user_table(source.repository, [later] if later else []),
+    )
+    source.repository.publish_manifest(successor)
+    assert load(plan(source.repository)) == expected
+
+
 def test_option_and_standby_get_the_users_of_the_point(revoked: ArchivedReplica) -> None:
     assert load(plan(revoked.repository, exclusions=RestoreExclusions(revocations=True))) == build_account()
     at = {"position": {"index": revoked.repository.read_manifest("s1").log_position.index, "number": 2**32 - 1}}
