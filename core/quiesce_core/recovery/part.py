@@ -220,7 +220,8 @@ class PartRecovery:
         if self._schema_changes:
             # The unfinished run had recreated all classes before it saved its start.
             raise RepeatedRecoveryUnsafe(detail="it would recreate a class that has been dropped since")
-        if self._lacks_later_writes and self._sheet.count_needed():
+        # A job that is taken over is still running, so it stops only if there is a sign of such a removal.
+        if self._lacks_later_writes and self._attempt.number == 1 and self._sheet.count_needed():
             detail = "their writes are unknown. The cluster keeps them for an hour, and only with continuous backup"
             raise RepeatedRecoveryUnsafe(detail=detail)
         for task in chain.from_iterable(chain.from_iterable(self._sheet.read_needed_tasks())):
@@ -250,8 +251,7 @@ class PartRecovery:
     async def apply_tasks(self) -> RecoveryReport:
         """Draft and check the changes for the worksheet's tasks. Then write them or, in a dry run, report them."""
         await self._plan_changes()
-        # A job that is taken over has no user to ask, and must not stop half done.
-        if self._attempt.start_index and self._attempt.number == 1 and not self._request.force:
+        if self._attempt.start_index and not self._request.force:
             self._check_keeps_later_work()
         for changes in self._sheet.read_changes(only_linking=True):
             self._attempt.report_progress("check")

@@ -11,7 +11,7 @@ from typing import Any
 from quiesce import RID, Client
 from quiesce.client import Coordinator
 from quiesce.client.blocking.coordinator import Recoveries
-from quiesce.errors import CoordinatorNotLeader, QuiesceError, RecoveryUnfinished, Scope
+from quiesce.errors import CoordinatorNotLeader, QuiesceError, RecoveryUnfinished, RepeatedRecoveryUnsafe, Scope
 from quiesce.limits import BATCH_OPERATIONS
 from quiesce.records import create, delete
 from quiesce.rpc.conversion import to_protos
@@ -128,7 +128,10 @@ class RecoveryCrashes:
         else:
             self._field.restart(self._field.cluster.coordinator)
             self._field.expect(self._field.answers, 60, "the coordinator leads")
-            if isinstance(error := self._recover({**options, "force": True}), QuiesceError):
+            error = self._recover(options)
+            if isinstance(error, RepeatedRecoveryUnsafe) and "their writes are unknown" in str(error):
+                error = self._recover({**options, "force": True})
+            if isinstance(error, QuiesceError):
                 raise InvariantViolated(f"the same request does not finish the part: {error}")
         return job
 

@@ -22,7 +22,7 @@ from dev.harness.cluster import Cluster
 from dev.harness.waiting import until
 from quiesce import Client
 from quiesce.client import Coordinator
-from quiesce.errors import QuiesceError, RecoveryUnfinished, build_error_from_reason
+from quiesce.errors import QuiesceError, RecoveryUnfinished, RepeatedRecoveryUnsafe, build_error_from_reason
 from quiesce.records import RID, Record
 from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.sql.parsing.parser import parse_script
@@ -222,7 +222,12 @@ class InProcess:
         target = resolve_target(site.repository, RecoveryTarget(before_statement=command.before.id))
         manifest = find_snapshot(site.repository, target.snapshot_id)
         point = RecoveryPoint(site.repository, manifest, until=ChangePosition.from_message(target.position))
-        part = site.recover(point, *command.parts, continues=command.continues, force=command.continues, **options)
+        try:
+            part = site.recover(point, *command.parts, continues=command.continues, **options)
+        except RepeatedRecoveryUnsafe:
+            assert command.continues, "a first recovery was refused as a repetition"
+            assert not site.write_count, "a refused recovery has written"
+            part = site.recover(point, *command.parts, continues=True, force=True, **options)
         changes = read_changes(site.replica.state.store, start)
         ids = {change.statement_id for change in changes if change.user == OPERATOR and change.clusters}
         assert len(ids) <= 1, "the writes of a job are several statements"

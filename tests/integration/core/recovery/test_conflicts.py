@@ -219,7 +219,8 @@ def test_a_rerun_finishes_after_an_undo_but_needs_force_without_the_change_log(s
 
 @pytest.mark.usefixtures("single_steps")
 @pytest.mark.parametrize("removed", ["class", "lightweight edge"])
-def test_a_rerun_needs_force_to_bring_back_what_has_no_record(site: ArchivedSite, removed: str) -> None:
+@pytest.mark.parametrize("attempt", [1, 2], ids=["new job", "takeover"])
+def test_a_rerun_needs_force_to_bring_back_what_has_no_record(site: ArchivedSite, removed: str, attempt: int) -> None:
     def set_edge(*, exists: bool) -> None:
         for rid, bag, target in ((BOB, "out_Knows", CY), (CY, "in_Knows", BOB)):
             site.write([update(rid, {**site.read(rid).document(), bag: LinkBag([target] * exists)}, unsafe=True)])
@@ -230,6 +231,7 @@ def test_a_rerun_needs_force_to_bring_back_what_has_no_record(site: ArchivedSite
     site.sql("DROP CLASS Note")
     interrupt(site, recover, after_writes=1)
     site.sql("DROP CLASS Note") if removed == "class" else set_edge(exists=False)
+    site.attempt.number = attempt
     with pytest.raises(RepeatedRecoveryUnsafe, match=removed):
         recover(continues=True)
     assert recover(continues=True, force=True).put_back
