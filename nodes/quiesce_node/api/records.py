@@ -95,6 +95,7 @@ class RecordsService(records_pb2_grpc.RecordsServicer):
         self._proposals = proposals
         self._scheduler = scheduler
         self._scan_stall_s = scan_stall_s
+        self._reads = reads
         self._views = OpenViews(calls, reads, scheduler, stall_s=scan_stall_s)
         self._large_slots = calls.create_pool("large_responses", LARGE_RESPONSES)
         self.writes = WriteHandler(calls, reads, proposals, authorizer)
@@ -136,7 +137,7 @@ class RecordsService(records_pb2_grpc.RecordsServicer):
         async with self._views.acquire_view(request, context) as view:
             database = await self._read_scanned_database(view, request.database)
             responses = generate_scan_responses(view, request, database, self._views.build_watch_token(view))
-            await stream_messages(context, view, responses, self._scheduler, self._scan_stall_s)
+            await self._stream_scan(context, view, responses)
 
     async def ScanIndex(self, request: records_pb2.ScanIndexRequest, context: Context) -> None:  # type: ignore[override]
         """Stream the entries of an index from one view."""
@@ -145,9 +146,11 @@ class RecordsService(records_pb2_grpc.RecordsServicer):
             raise InvalidRequest(detail="the index name is missing")
         async with self._views.acquire_view(request, context) as view:
             await self._read_scanned_database(view, request.database)
-            await stream_messages(
-                context, view, generate_index_scan_responses(view, request), self._scheduler, self._scan_stall_s
-            )
+            await self._stream_scan(context, view, generate_index_scan_responses(view, request))
+
+    async def _stream_scan(self, context: Context, view: StoreView, responses: Generator[object]) -> None:
+        check_caller = self._reads.check_token_is_current
+        await stream_messages(context, view, responses, self._scheduler, self._scan_stall_s, check_caller=check_caller)
 
     async def OpenView(self, request: records_pb2.OpenViewRequest, context: Context) -> None:  # type: ignore[override]
         """Keep a view open, so that several reads can see the same state."""
@@ -414,7 +417,13 @@ def generate_index_scan_responses(
 
 
 async def stream_messages[Message](
-    context: Context, view: StoreView, messages: Generator[Message], scheduler: ReadScheduler, stall_s: float
+    context: Context,
+    view: StoreView,
+    messages: Generator[Message],
+    scheduler: ReadScheduler,
+    stall_s: float,
+    *,
+    check_caller: Callable[[], None],
 ) -> None:
     """Stream `messages` to the client. While one message is being sent, a thread prepares the next.
 
@@ -422,6 +431,7 @@ async def stream_messages[Message](
 
     Raises:
         ScanStalled: the caller read no message for `stall_s` seconds.
+        QuiesceError: `check_caller`, which runs before each message, has refused the caller.
     """
     pending: Future[Message | None] | None = None
 
@@ -434,6 +444,7 @@ async def stream_messages[Message](
         pending = await scheduler.submit(lambda: next(messages, None))
         while (message := await asyncio.wrap_future(pending)) is not None:
             pending = await scheduler.submit(lambda: next(messages, None))
+            check_caller()
             await send_stream_message(context, message, stall_s)
     finally:
         if pending is None:

@@ -40,7 +40,7 @@ from quiesce_core.server.access import CALLER, check_not_revoked, select_closed
 from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context, get_caller_timeout_s, get_remaining_timeout_s
 from quiesce_core.server.measurements import record_first_answer
-from quiesce_core.server.role_guard import check_token_is_current
+from quiesce_core.server.role_guard import check_token_is_current, has_user_token
 from quiesce_core.server.shares import PRINCIPAL, Principal
 from quiesce_node.api.validation import validate_database_name
 from quiesce_node.raft import Consensus
@@ -104,7 +104,7 @@ class ViewProvider:
             ClusterReplaced: the read is `for_user_data`, and a successor cluster may have newer writes, or may have
                 revoked the token of a stale read. Internal state stays readable, because the coordinator still archives
                 and reports status.
-            PromotionCheckPending: for such a linearizable read, it is not known yet whether a successor exists.
+            PromotionCheckPending: for such a read, it is not known yet whether a successor exists.
         """
         deadline = time.monotonic() + timeout_s
         if consistency != records_pb2.READ_CONSISTENCY_STALE:
@@ -113,11 +113,17 @@ class ViewProvider:
             await self._consensus.await_read_barrier(timeout_s=timeout_s)
             if for_user_data and (successor_id := self._state.store.state.replication.successor_id):
                 raise ClusterReplaced(successor_id=successor_id)
-        elif for_user_data and (replication := self._state.store.state.replication).successor_id:
-            check_token_is_current(replication)
+        elif for_user_data:
+            if self._promotion_check.is_holding and has_user_token():
+                await self._promotion_check.wait_to_read(timeout_s)
+            self.check_token_is_current()
         if min_index:
             await self._applied.wait(min_index, max(0.0, deadline - time.monotonic()))
         return self._state.store.open_view()
+
+    def check_token_is_current(self) -> None:
+        """Raise ClusterReplaced if the caller is a user, whose token a successor cluster may have revoked."""
+        check_token_is_current(self._state.store.state.replication)
 
     async def wait_for_session(self, session_id: int, context: Context) -> None:
         """Catch up with the log if `session_id` is newer than the applied state, so that its owner can be checked.
@@ -354,6 +360,7 @@ class OpenViews:
 
         Raises:
             ViewClosed: the specified view is not open on this node, or belongs to another database.
+            ClusterReplaced: see `ViewProvider.open_view`. This also applies to a view that was opened earlier.
         """
         if not request.view:
             admit = self._calls.admit_scan if isinstance(request, _STREAMING_REQUESTS) else self._calls.admit_read
@@ -362,6 +369,7 @@ class OpenViews:
             return
 
         async with self._calls.admit_read_in_view(context):
+            self._reads.check_token_is_current()
             shared_view = self._shared_views.get(request.view)
             if shared_view is None or shared_view.database != request.database:
                 raise ViewClosed(view=request.view, database=request.database)

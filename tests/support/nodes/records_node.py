@@ -8,6 +8,7 @@ from typing import Any
 from quiesce.v1 import records_pb2
 from quiesce.v1.records_pb2 import RecordId
 from quiesce_core.server.measurements import ClientTraffic
+from quiesce_core.server.role_guard import check_token_is_current
 from quiesce_core.server.shares import AdmissionController
 from quiesce_node.api.records import RecordsService
 from quiesce_node.api.views import ReadScheduler
@@ -88,6 +89,9 @@ class FakeRecordsNode:
 
     async def open_view(self, *_: object, **_options: object) -> StoreView:
         return self.replica.state.store.open_view()
+
+    def check_token_is_current(self) -> None:
+        check_token_is_current(self.replica.state.store.state.replication)
 
     async def open_client_view(self) -> tuple[int, asyncio.Task[None]]:
         """Open a view. Return its id, and the call that holds it."""

@@ -282,7 +282,8 @@ async def test_a_stream_waits_for_its_caller_and_closes_the_view():
             yield number
 
     with ThreadPoolExecutor(2) as threads:
-        streaming = asyncio.create_task(stream_messages(context, view, messages(), new_scheduler(threads), 5.0))
+        stream = stream_messages(context, view, messages(), new_scheduler(threads), 5.0, check_caller=lambda: None)
+        streaming = asyncio.create_task(stream)
         await asyncio.sleep(0.05)
         assert len(made) <= 2, "made no more than one message ahead"
         context.hold.set()
@@ -306,7 +307,8 @@ async def test_a_cancelled_stream_closes_the_view_only_when_no_thread_is_in_it()
         yield 0
 
     with ThreadPoolExecutor(2) as threads:
-        streaming = asyncio.create_task(stream_messages(context, view, messages(), new_scheduler(threads), 5.0))
+        stream = stream_messages(context, view, messages(), new_scheduler(threads), 5.0, check_caller=lambda: None)
+        streaming = asyncio.create_task(stream)
         await async_until(entered.is_set)
         streaming.cancel()
         # The task handles its cancellation while the thread is still in the view.

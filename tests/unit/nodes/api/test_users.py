@@ -21,6 +21,7 @@ from quiesce.errors import (
     NoLeader,
     NotAllowed,
     NotApplied,
+    PromotionCheckPending,
     ReadOnlyCluster,
     SessionExpired,
     TooManyLogIns,
@@ -58,6 +59,7 @@ from quiesce_node.api.users import UsersService
 from quiesce_node.api.views import ViewProvider
 from quiesce_node.levels import LEVEL
 from quiesce_node.raft.timing import BarrierTimer
+from quiesce_node.serving.promotion_check import build_pending_error
 from quiesce_node.serving.proposals import raise_on_failure
 from tests.support.nodes.entries import Replica, command
 from tests.support.nodes.records_node import FakeCallContext
@@ -248,13 +250,19 @@ async def test_change_that_is_applied_after_a_demotion_is_refused(tmp_path: Path
 
 async def test_replaced_cluster_serves_stale_reads_only_with_its_keys(tmp_path: Path) -> None:
     replica = Replica(tmp_path)
-    reads = ViewProvider(Mock(), replica.state, Mock())
+    promotion_check = Mock(is_holding=True, wait_to_read=mock.AsyncMock(side_effect=build_pending_error()))
+    reads = ViewProvider(Mock(), replica.state, promotion_check)
 
     async def read_as(caller: Caller) -> None:
         CALLER.set(caller)
         (await reads.open_view(READ_CONSISTENCY_STALE, 1, for_user_data=True)).close()
 
     administrator = Caller.from_user(User(name="ada", roles=[ROLE_ADMIN]))
+    with pytest.raises(PromotionCheckPending):
+        await read_as(administrator)
+    await read_as(Caller("key-holder", ALL_RIGHTS))
+    promotion_check.is_holding = False
+
     replica.apply_ok(demote())
     await read_as(administrator)
     replica.apply_ok(demote("c2"))

@@ -7,12 +7,25 @@ from pathlib import Path
 
 import pytest
 
-from quiesce.errors import DeadlineExceeded, NodeOverloaded, OutOfService, ScanStalled, UnknownDatabase, ViewClosed
+from quiesce.errors import (
+    ClusterReplaced,
+    DeadlineExceeded,
+    NodeOverloaded,
+    OutOfService,
+    ScanStalled,
+    UnknownDatabase,
+    ViewClosed,
+)
 from quiesce.v1 import records_pb2
+from quiesce.v1.access_pb2 import ROLE_READER
+from quiesce_core.schema.accounts import ROLE_RIGHTS
+from quiesce_core.server.access import CALLER, Caller
 from quiesce_node.api import views
+from quiesce_node.api.records import SCAN_RESPONSE_BYTES
 from quiesce_node.serving.gate import GateState, LeaseGranted
 from tests.support.nodes.entries import Replica, alter, create, new_class, new_database, new_index, write
 from tests.support.nodes.records_node import IDS, FakeCallContext, FakeRecordsNode
+from tests.support.nodes.standby import demote
 
 
 @pytest.fixture
@@ -141,3 +154,22 @@ async def test_view_of_unknown_database_is_refused(node: FakeRecordsNode) -> Non
     with pytest.raises(UnknownDatabase):
         await node.service.OpenView(records_pb2.OpenViewRequest(database="other"), FakeCallContext())
     assert (node.gate.running_reads, len(node.calls.scans)) == (0, 0)
+
+
+async def test_users_open_view_and_scan_end_when_the_cluster_is_replaced(node: FakeRecordsNode) -> None:
+    """The successor may have revoked the user's token, and this cluster would never hear of it."""
+    node.replica.apply_ok(*(write(create("Person", name=name, text="x" * SCAN_RESPONSE_BYTES)) for name in "bcd"))
+    CALLER.set(Caller("ada", ROLE_RIGHTS[ROLE_READER]))
+    view, holding = await node.open_client_view()
+    call = FakeCallContext(reading=False)
+    scanning = asyncio.create_task(node.scan(view, call))
+    await call.answered.wait()
+
+    node.replica.apply_ok(demote("c2"))
+    call.reading.set()
+    with pytest.raises(ClusterReplaced):
+        await scanning
+    assert len(call.written) == 1
+    with pytest.raises(ClusterReplaced):
+        await node.count_records(view)
+    await end_view(holding)
