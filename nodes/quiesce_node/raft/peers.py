@@ -8,6 +8,7 @@ also carries the sender's clock and disk state. transport.py implements the wire
 import asyncio
 import secrets
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
+from contextlib import suppress
 from operator import attrgetter
 from typing import Any, NamedTuple
 
@@ -33,7 +34,7 @@ from quiesce.internal.v1.peer_pb2 import (
 from quiesce.tasks import cancel_tasks
 from quiesce.v1.node_pb2 import StateTransferStatus
 from quiesce_core.base.waiting import Notifier, subscribe
-from quiesce_core.server.daemon_certificate import list_retired_node_ids
+from quiesce_core.server.daemon_certificate import is_same_or_successor, list_retired_node_ids
 from quiesce_node.raft.checkpoint_receiver import CheckpointReceiver
 from quiesce_node.raft.node import PeerMessages, RaftThread
 from quiesce_node.raft.options import ConsensusOptions
@@ -132,10 +133,11 @@ class Peers:
         self._running = False
         self._tasks: set[asyncio.Task[None]] = set()
         # The running query that asks the leader which entries this node has acknowledged.
-        self._query_task: asyncio.Task[None] | None = None
+        # The kinds of queries to other members that are running.
+        self._running_queries: set[object] = set()
         # Ids of removed members. They are never used again.
         self.removed: frozenset[int] = frozenset()
-        # Those of them whose certificates are refused.
+        # The removed members that have no successor. Their certificates are refused.
         self.retired: frozenset[int] = frozenset()
         # The voting members. All members count as voters until a membership is known.
         self.voters: frozenset[int] = frozenset(members)
@@ -277,9 +279,28 @@ class Peers:
         The leader is called at its address in the membership. A failed query is not retried, because the leader will
         repeat its claim and trigger a new one. Only one query runs at a time.
         """
-        if self._query_task is None and self._running:
-            self._query_task = self._spawn_task(self._fetch_acknowledged_index(leader, on_response))
-            self._query_task.add_done_callback(lambda _: setattr(self, "_query_task", None))
+        self._start_query(self._fetch_acknowledged_index, leader, on_response)
+
+    def query_successor(self, node: int) -> None:
+        """Ask a member whether `node` has joined. If so, accept the certificate of the node that it has replaced.
+
+        A removed node can get a successor while this node is down. If that successor then leads, this node could not
+        learn of it from the log.
+        """
+        self._start_query(self._fetch_successor, node)
+
+    def _start_query(self, query: Callable[..., Coroutine[Any, Any, None]], *arguments: object) -> None:
+        if self._running and query not in self._running_queries:
+            self._running_queries.add(query)
+            self._spawn_task(query(*arguments)).add_done_callback(lambda _: self._running_queries.discard(query))
+
+    async def _fetch_successor(self, node: int) -> None:
+        """Failures are ignored, because the node calls again. The final pause limits the rate of queries."""
+        with suppress(QuiesceError):
+            response = await self._ask_any_member()
+            if response is not None and node in response.member_ids and node not in self.removed:
+                self.retired = frozenset(old for old in self.retired if not is_same_or_successor(node, old))
+        await asyncio.sleep(SLOW_POLL_S)
 
     async def _fetch_acknowledged_index(
         self, leader: int, on_response: Callable[[GetAcknowledgedResponse], None]
@@ -303,14 +324,18 @@ class Peers:
                     "a node that is not a member claims to be the leader, and contradicts this log", node=leader
                 )
                 # The leader may have joined while this node was down. Any member knows what the cluster has committed.
-                if other_members := [node for node in self._members if node != self._node_id]:
-                    response = await self._call_get_acknowledged(secrets.choice(other_members))
-                    on_response(GetAcknowledgedResponse(history=response.history))
+                if (members_response := await self._ask_any_member()) is not None:
+                    on_response(GetAcknowledgedResponse(history=members_response.history))
         except QuiesceError as error:
             _log.warning(
                 "the leader contradicts this log, but could not be asked to confirm it", leader=leader, error=str(error)
             )
         await asyncio.sleep(SLOW_POLL_S)
+
+    async def _ask_any_member(self) -> GetAcknowledgedResponse | None:
+        """Query a random other member, if there is one."""
+        others = [node for node in self._members if node != self._node_id]
+        return await self._call_get_acknowledged(secrets.choice(others)) if others else None
 
     async def _call_get_acknowledged(self, member: int) -> GetAcknowledgedResponse:
         return await call_peer(
@@ -522,7 +547,9 @@ class PeerService:
         """Return which entries the calling node has acknowledged to this leader."""
         self._check_caller(call)
         await call.read_request(GetAcknowledgedRequest)
-        return self._describe_acknowledged(call.caller.from_node_id)
+        response = self._describe_acknowledged(call.caller.from_node_id)
+        response.member_ids.extend(self._peers.members)
+        return response
 
     def _check_caller(self, call: IncomingCall) -> None:
         caller = call.caller
@@ -536,4 +563,5 @@ class PeerService:
             raise NodeRemoved(node_id=sender, cluster_id=caller.cluster_id)
         # Otherwise, the key of a removed node could still send messages under the id of a successor.
         if (owner_id := call.certificate_owner_id) in self._peers.retired:
+            self._peers.query_successor(sender)
             raise call.build_refusal_error(f"the certificate belongs to node {owner_id}, which was removed")

@@ -628,6 +628,7 @@ class GetAcknowledgedResponse(_message.Message):
     TERM_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
     HISTORY_FIELD_NUMBER: _builtins.int
+    MEMBER_IDS_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """The term in which the responding node is the leader, or 0 if it is not the leader."""
     index: _builtins.int
@@ -636,16 +637,21 @@ class GetAcknowledgedResponse(_message.Message):
     def history(self) -> Global___TermHistory:
         """The terms of the entries that the responding node has applied."""
 
+    @_builtins.property
+    def member_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The members, as far as the responding node has applied the log."""
+
     def __init__(
         self,
         *,
         term: _builtins.int = ...,
         index: _builtins.int = ...,
         history: Global___TermHistory | None = ...,
+        member_ids: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["history", b"history"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["history", b"history", "index", b"index", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["history", b"history", "index", b"index", "member_ids", b"member_ids", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -98,6 +99,26 @@ async def test_stalled_append_connection_is_opened_again(monkeypatch: pytest.Mon
         link.enqueue(APPEND)
 
         await async_until(lambda: peer.messages == [APPEND])
+
+
+async def test_successor_that_a_node_has_missed_is_accepted_once_a_member_confirms_it(tmp_path: Path) -> None:
+    async with RaftGroup(tmp_path) as group:
+        consensus = group.nodes[1].consensus
+        # Node 3 stands in for its own successor.
+        consensus.peers.retired = frozenset({3, 4})
+
+        def is_accepted(sender: int) -> bool:
+            hello = PeerHello(cluster_id=consensus.peers.hello.cluster_id, from_node_id=sender)
+            call = Mock(caller=hello, certificate_owner_id=sender % 1000, build_refusal_error=PermissionError)
+            try:
+                consensus._service._check_caller(call)  # noqa: SLF001 - the group has no certificates
+            except PermissionError:
+                return False
+            return True
+
+        assert not is_accepted(1004)
+        await async_until(lambda: is_accepted(3))
+        assert not is_accepted(1004)
 
 
 async def test_peer_is_down_once_its_host_rejects_connections(tmp_path: Path) -> None:
