@@ -34,6 +34,8 @@ _SECURITY_CLASSES_LEVEL = 6
 _SWITCHOVER_LEVEL = 6
 # The level that the expectations of a schema change require.
 _SCHEMA_EXPECTATIONS_LEVEL = 6
+# The first release that supports `GRANT_LEVEL`. Restored nodes must all store the same version, so not their own.
+_FIRST_VERSION_WITH_GRANTS = "0.8.0"
 
 
 def compute_next_level(
@@ -61,8 +63,7 @@ def choose_restored_level(snapshot_level: int, accounts: Iterable[Account]) -> C
     """
     if snapshot_level < GRANT_LEVEL and not any(account.user.grants for account in accounts):
         return None
-    # All nodes must store the same value, so this is the first version with that level, and not their own.
-    return ClusterLevel(level=GRANT_LEVEL, version="0.8.0")
+    return ClusterLevel(level=GRANT_LEVEL, version=_FIRST_VERSION_WITH_GRANTS)
 
 
 def get_required_level(command: Command) -> int:

@@ -72,18 +72,13 @@ _PROMOTION_WAIT_FRACTION = 0.8
 _STATUS_PROBE: Probe[node_pb2.NodeStatus] = Probe(build_selector(rpc.Node.GetStatus()), node_pb2.GetStatusRequest())
 
 type ReadRequest = GetRequest | LookupRequest | ReadRangesRequest
-# At 1 Mbit/s, this takes one probe interval.
-_MIN_UNARY_READ_BYTES = 128 << 10
-# Where possible, this is the method that lets concurrent reads share a call.
-_UNARY_READS: dict[type, Callable[[Connection], Any]] = {
-    GetRequest: lambda node: node.get,
-    LookupRequest: lambda node: node.lookup,
-    ReadRangesRequest: lambda node: node.records.ReadRanges,
-}
-_READ_METHODS: dict[type, RpcMethod[..., Any, Any]] = {
-    GetRequest: rpc.Records.Get,
-    LookupRequest: rpc.Records.Lookup,
-    ReadRangesRequest: rpc.Records.ReadRanges,
+# What a link of about 1 Mbit/s carries in one probe interval.
+_MIN_UNARY_READ_BYTES = int((128 << 10) * PROBE_INTERVAL_S)
+# Each read's method, and its unary form. Where possible, that form lets concurrent reads share a call.
+_READS: dict[type, tuple[RpcMethod[..., Any, Any], Callable[[Connection], Any]]] = {
+    GetRequest: (rpc.Records.Get, lambda node: node.get),
+    LookupRequest: (rpc.Records.Lookup, lambda node: node.lookup),
+    ReadRangesRequest: (rpc.Records.ReadRanges, lambda node: node.records.ReadRanges),
 }
 
 
@@ -204,9 +199,10 @@ class CallDispatcher:
         Nothing shows that a unary response is arriving, and a probe waits behind it, so a large one on a slow link
         would look like a frozen node. The unary call therefore allows only what the link is known to carry in time.
         """
+        method, select_unary = _READS[type(request)]
         request.max_response_bytes = self._unary_read_bytes
         try:
-            response = await self.call_with_retries(_UNARY_READS[type(request)], request, attempts)
+            response = await self.call_with_retries(select_unary, request, attempts)
             if isinstance(request, GetRequest) or not _is_cut_off(request, response):
                 return response
         except MaxResponseBytesExceeded:
@@ -215,13 +211,14 @@ class CallDispatcher:
             if attempts.abandoned_count:
                 # The link may have become slower.
                 self._unary_read_bytes = _MIN_UNARY_READ_BYTES
-        return await self._read_as_stream(request, attempts)
+        return await self._read_as_stream(method, request, attempts)
 
-    async def _read_as_stream(self, request: ReadRequest, attempts: RetryState) -> Any:
+    async def _read_as_stream(
+        self, method: RpcMethod[..., Any, Any], request: ReadRequest, attempts: RetryState
+    ) -> Any:
         """Receive a large response as a stream, which costs more CPU, but whose headers show that it is arriving."""
         request.max_response_bytes = MESSAGE_BYTES
         attempts.tried_in_round.clear()
-        method = _READ_METHODS[type(request)]
         slots = self._slots[RoutingTarget.SERVING]
         await _acquire_request_slot(slots, attempts)
         started_s = clocks.monotonic()

@@ -133,7 +133,7 @@ _TOKEN_CACHE_SIZE = 1_000
 REAUTHORIZE_INTERVAL_S = 5.0
 # The event name of audit lines in the daemon's log. Only authorized callers can trigger them.
 AUDIT_EVENT = "audit"
-# Replaces a text that may name any database.
+# A restricted user sees this instead of a text that could name another database.
 HIDDEN_FROM_RESTRICTED = "(hidden: requires access to all databases)"
 
 

@@ -28,11 +28,11 @@ add_passphrase_option = click.option(
 )
 
 
-def is_snapshot_file(argument: str) -> bool:
+def is_snapshot_file(argument: str, *, has_repository: bool = True) -> bool:
     """Return whether a SNAPSHOT argument is a file path rather than the name of a backup in a repository.
 
     An argument is a path if it can be neither an id nor a label, such as `./shop` or `shop.snapshot`. So a local file
-    never shadows a snapshot.
+    never shadows a snapshot. Without a repository, there is no snapshot to shadow.
 
     Raises:
         click.UsageError: the argument could be a short id or a label, and is also the name of a file.
@@ -44,12 +44,13 @@ def is_snapshot_file(argument: str) -> bool:
         return False
     if not (is_snapshot_id(argument) or is_valid_name(argument)):
         return True
-    if os.path.isfile(argument):  # noqa: PTH113 - `Path.is_file` fails for a label that is too long for a file
+    is_file = os.path.isfile(argument)  # noqa: PTH113 - `Path.is_file` fails for a label that is too long for a file
+    if is_file and has_repository:
         raise click.UsageError(
             f"`{argument}` is ambiguous: it can be a label or a short snapshot id, or the file with this name. Write "
             f"./{argument} for the file, or the full id for the snapshot."
         )
-    return False
+    return is_file
 
 
 def open_user_file(path: Path, passphrase_file: Path | None, *, check_packs: bool = True) -> RecoveryPoint:

@@ -79,7 +79,7 @@ from quiesce_cli.terminal.options import (
 )
 from quiesce_cli.terminal.output import Output, StagedProgress, pass_output
 from quiesce_cli.terminal.restore_summary import RestoreSummary, describe_cluster_after_failure, print_plan
-from quiesce_cli.terminal.source.files import open_user_file
+from quiesce_cli.terminal.source.files import is_snapshot_file, open_user_file
 from quiesce_cli.terminal.source.options import add_point_options, pass_source
 from quiesce_cli.terminal.source.point import Source
 from quiesce_core.base.advanced_option import AdvancedOption
@@ -260,13 +260,9 @@ def restore_snapshot(
         )
     if data and members:
         raise click.UsageError("--data and --member cannot be used together.")
-    if source.repository:
-        file = None
-    elif data and source.snapshot != "latest" and os.path.isfile(source.snapshot):  # noqa: PTH113 - as in `source.file`
-        # Without a repository, the name cannot be a label.
-        file = Path(source.snapshot)
-    else:
-        file = source.file
+    # With --repository, SNAPSHOT is never a file name. With --data alone, no coordinator provides a repository.
+    is_file = not source.repository and is_snapshot_file(source.snapshot, has_repository=not data)
+    file = Path(source.snapshot) if is_file else None
     if file and (bucket_time is not None or source.source_cluster):
         raise click.UsageError("--bucket-time and --source-cluster do not apply to a snapshot file.")
     if data and not (source.repository or file):
