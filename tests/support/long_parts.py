@@ -15,19 +15,23 @@ from dev.harness.paths import ROOT
 
 # Raise a number here if one part of that area takes too long.
 _PART_COUNTS = {
-    "clients": 2,
+    "clients": 3,
     "cluster": 3,
     "conditions": 3,
-    "deployment": 2,
+    "deployment": 3,
     "floods": 3,
     "monitoring": 3,
-    "pages": 3,
-    "recovery": 3,
+    "pages": 4,
+    "recovery": 4,
     "security": 2,
+    "unit": 2,
 }
 # These files are parts of their own.
 _FILES_BY_PART = {
     "clients-large-records": "tests/e2e/clients/test_large_records.py",
+    "security-costly-writes": "tests/e2e/security/test_costly_writes.py",
+    "security-fair-shares": "tests/e2e/security/test_fair_shares.py",
+    "security-intruder": "tests/e2e/security/test_intruder.py",
     "upgrade": "tests/e2e/cluster/test_upgrades.py",
 }
 _PYTEST = ["-m", "pytest", "-p", "tests.support.long_parts", "-m", "long", "-n", "4", "--durations=10"]

@@ -28,7 +28,7 @@ from tests.support.e2e.metrics import value
 from tests.support.e2e.users import channel_to
 from tests.support.nodes import entries
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.xdist_group("floods"), pytest.mark.timeout(600)]
 
 
 @contextlib.contextmanager

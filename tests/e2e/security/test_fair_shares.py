@@ -29,7 +29,7 @@ from quiesce_core.daemon.process import read_resident_bytes
 from tests.support.e2e.bystanders import Bystanders
 from tests.support.e2e.metrics import scrape
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.xdist_group("floods"), pytest.mark.timeout(300)]
 CHECK = "/grpc.health.v1.Health/Check"
 WATCH = "/grpc.health.v1.Health/Watch"
 

@@ -52,6 +52,9 @@ from tests.support.repository.locked import (
     wait_for_first_locks_to_expire,
 )
 
+# One site keeps two cores busy, because its locks need renewal every few seconds.
+pytestmark = pytest.mark.xdist_group("intruder")
+
 Records = dict[RID, tuple[int, bytes]]
 
 LOCK_PERIOD_S = 20
