@@ -24,6 +24,7 @@ _PART_COUNTS = {
     "pages": 4,
     "recovery": 4,
     "security": 2,
+    "security-intruder": 2,
     "unit": 2,
 }
 # These files are parts of their own.

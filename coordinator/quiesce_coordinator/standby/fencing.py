@@ -2,7 +2,7 @@
 
 The promoted standby writes a signed promotion marker to the repositories. The primary polls for markers, and demotes
 itself when it finds a valid one. After a restart of all its voters, a primary with a declared standby holds back
-writes and linearizable reads until such a poll. This cannot stop a primary that has no coordinator, or that cannot
+writes and reads until such a poll. This cannot stop a primary that has no coordinator, or that cannot
 reach any of these repositories.
 """
 

@@ -116,6 +116,7 @@ class ViewProvider:
         elif for_user_data:
             if self._promotion_check.is_holding and has_user_token():
                 await self._promotion_check.wait_to_read(timeout_s)
+                await self._consensus.await_read_barrier(timeout_s=timeout_s)
             self.check_token_is_current()
         if min_index:
             await self._applied.wait(min_index, max(0.0, deadline - time.monotonic()))

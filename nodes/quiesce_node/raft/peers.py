@@ -132,7 +132,6 @@ class Peers:
         self._non_members: list[int] = []
         self._running = False
         self._tasks: set[asyncio.Task[None]] = set()
-        # The running query that asks the leader which entries this node has acknowledged.
         # The kinds of queries to other members that are running.
         self._running_queries: set[object] = set()
         # Ids of removed members. They are never used again.

@@ -1,4 +1,4 @@
-"""Holds back writes and linearizable reads after a full restart, until a coordinator has looked for a promotion.
+"""Holds back writes and reads after a full restart, until a coordinator has looked for a promotion.
 
 An operator may have promoted a standby while the primary was down. Its nodes start faster than its coordinator finds
 the marker. In between, they would acknowledge writes that never reach the new primary, and answer reads with old data.
@@ -60,7 +60,7 @@ class PromotionCheck:
             await self._wait_for_release(timeout_s)
 
     async def wait_to_read(self, timeout_s: float) -> None:
-        """Wait until linearizable reads may proceed. Only a read barrier that follows this call shows a demotion.
+        """Wait until reads may proceed. Only a read barrier that follows this call shows a demotion.
 
         Raises:
             NoLeader, DeadlineExceeded, NodeOverloaded: reads are held, and a read barrier has failed.

@@ -99,7 +99,9 @@ def revoke_access(accounts: Sequence[Account], revoked: RevokedAccess) -> list[A
         del user.tokens[:]
         user.tokens.extend(tokens)
         if revocation.HasField("remaining"):
-            _set_rights(user, revocation.remaining)
+            for field in ("roles", "databases", "grants", "locked"):
+                user.ClearField(field)
+            user.MergeFrom(revocation.remaining)
     return remaining
 
 
@@ -210,19 +212,23 @@ def _merge_branches(inherited: _Accounts, restored: _Accounts, later: _Accounts)
                 result.password_hash = account.password_hash
             base_ids = {token.id for token in base.user.tokens}
             result.user.tokens.extend(token for token in account.user.tokens if token.id not in base_ids)
-            if _copy_rights(result.user) == _copy_rights(base.user):
-                _set_rights(result.user, account.user)
+            _merge_rights(result.user, base.user, account.user)
     return merged
 
 
-def _copy_rights(user: User) -> User:
-    return User(roles=user.roles, databases=user.databases, grants=user.grants, locked=user.locked)
-
-
-def _set_rights(user: User, source: User) -> None:
-    for field in ("roles", "databases", "grants", "locked"):
-        user.ClearField(field)
-    user.MergeFrom(_copy_rights(source))
+def _merge_rights(later: User, base: User, restored: User) -> None:
+    """Give `later` the restored rights, in place, wherever the successor has not changed the inherited ones."""
+    if later.roles == base.roles:
+        later.roles[:] = restored.roles
+    if later.locked == base.locked:
+        later.locked = restored.locked
+    if later.databases == base.databases and later.grants == base.grants:
+        later.databases[:] = restored.databases
+        del later.grants[:]
+        later.grants.extend(restored.grants)
+    elif later.databases and base.databases:
+        # These need no grants, because `_restrict_databases` then keeps the restored ones.
+        later.databases.extend(sorted(set(restored.databases).difference(base.databases, later.databases)))
 
 
 def _add_differences(
@@ -244,7 +250,7 @@ def _add_differences(
             revocation.token_ids.append(public_id)
 
     user = revocation.remaining if revocation.HasField("remaining") else account.user
-    current = _copy_rights(user)
+    current = User(roles=user.roles, databases=user.databases, grants=user.grants, locked=user.locked)
     remaining = copy.deepcopy(current)
     remaining.roles[:] = _intersect_roles(user.roles, later.user.roles)
     remaining.locked = user.locked or later.user.locked

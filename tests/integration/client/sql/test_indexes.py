@@ -153,7 +153,8 @@ def test_boundary_values_give_equal_rows_with_and_without_indexes(database: SqlD
     ):
         database.cluster.apply(entries.write(entries.create_in(6, encode_document({"@class": "T", **fields}))))
     for clause, *values in (
-        ["ORDER BY d LIMIT 1"], ["ORDER BY t LIMIT 1"], ["WHERE d BETWEEN 1.5 AND 2"], ["WHERE l BETWEEN 1.5 AND 2"],
+        ["ORDER BY d LIMIT 1"], ["ORDER BY t LIMIT 1"], ["WHERE d BETWEEN 0.5 AND 1.5"],
+        ["WHERE l BETWEEN 0.5 AND 1.5"],
         ["WHERE l = 16777216f"], ["WHERE l < ?", 1 << 70], ["WHERE l > ?", -1 << 70], ["WHERE t = '2020-01-02'"],
         ["WHERE s < '\uffff'"], ["WHERE 5 = s"], ["WHERE tags CONTAINS null"], ["WHERE d < ?", float("nan")],
         ["WHERE s < ?", "z" * 20_000], ["WHERE s > ?", "\ud800"],

@@ -198,15 +198,19 @@ BRANCH_CASES = {
     "deleted": ({}, None, None),
     "own user": ({"created_ms": 1}, None, {"created_ms": 1}),
     "demoted": ({"roles": [ROLE_ADMIN]}, {"roles": [ROLE_READER]}, {"roles": [ROLE_READER]}),
-    "own role": ({"roles": [ROLE_ADMIN]}, {}, {"roles": [ROLE_ADMIN]}),
+    "own role": ({"roles": [ROLE_ADMIN]}, {"locked": True}, {"roles": [ROLE_ADMIN], "locked": True}),
+    "own database": ({"databases": ["a", "b", "c"]}, {"databases": ["a"]}, {"databases": ["a", "c"]}),
 }
 
 
 @pytest.mark.parametrize("case", BRANCH_CASES)
 def test_successor_from_an_earlier_point_revokes_what_it_inherited(source: ArchivedReplica, case: str) -> None:
-    own, later, expected = (None if fields is None else build_account(**fields) for fields in BRANCH_CASES[case])
+    inherited = {"databases": ["a", "b"]}
+    own, later, expected = (
+        None if fields is None else build_account(**inherited | fields) for fields in BRANCH_CASES[case]
+    )
     source.back_up("s0")
-    store(source, build_account())
+    store(source, build_account(**inherited))
     fork_index = source.replica.state.applied[0]
     store(source, own)
     restored = source.back_up("s1")
