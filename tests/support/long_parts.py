@@ -23,7 +23,7 @@ _PART_COUNTS = {
     "monitoring": 3,
     "pages": 4,
     "recovery": 4,
-    "security": 2,
+    "security": 3,
     "security-intruder": 2,
     "unit": 2,
 }
