@@ -6,21 +6,16 @@ caller, and does nothing if that caller may use all databases.
 """
 
 import copy
-import dataclasses
-from collections.abc import Collection, Iterable, MutableSequence, Sequence
+from collections.abc import Collection, MutableSequence
 
 from google.protobuf.message import Message
 from msgspec.structs import replace
 
 from quiesce.v1.jobs_pb2 import JOB_KIND_DRILL, Job
-from quiesce.v1.policies_pb2 import Policy, PolicySpec
+from quiesce.v1.policies_pb2 import Policy
 from quiesce.v1.snapshots_pb2 import SnapshotSummary
-from quiesce_coordinator.health.conditions import Condition, ConditionKind, Topic
 from quiesce_core.server.access import HIDDEN_FROM_RESTRICTED, get_caller_databases
 from quiesce_core.snapshot.manifest import Manifest
-
-# The kinds of conditions whose subject may contain the name of a policy.
-_POLICY_KINDS = {kind for kind in ConditionKind if kind.topic is Topic.BACKUPS} | {ConditionKind.UPKEEP_FAILED}
 
 
 def is_selection_visible(names: Collection[str]) -> bool:
@@ -102,27 +97,6 @@ def restrict_job(job: Job) -> None:
         hide_texts(event, "text")
     for name in list(job.error.fields):
         job.error.fields[name] = HIDDEN_FROM_RESTRICTED
-
-
-def restrict_conditions(conditions: Sequence[Condition], specs: Iterable[PolicySpec]) -> Sequence[Condition]:
-    """Return the conditions that the caller may see. `specs` are the settings of all policies."""
-    own_names = get_caller_databases()
-    if not own_names:
-        return conditions
-    other_policies = {spec.name for spec in specs if not is_selection_visible(spec.databases)}
-    visible = []
-    for condition in conditions:
-        kind = condition.kind
-        parts = condition.subject.split("/")
-        if kind in (ConditionKind.DATABASE_WITHOUT_POLICY, ConditionKind.RECORDS_LOST):
-            is_visible = parts[-1] in own_names
-        elif kind == ConditionKind.STANDBY_STOPPED and len(parts) > 1:
-            is_visible = parts[0] in own_names
-        else:
-            is_visible = kind not in _POLICY_KINDS or other_policies.isdisjoint(parts)
-        if is_visible:
-            visible.append(dataclasses.replace(condition, detail=condition.detail and HIDDEN_FROM_RESTRICTED))
-    return visible
 
 
 def _remove_other_names(names: MutableSequence[str]) -> None:

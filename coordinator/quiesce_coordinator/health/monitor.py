@@ -31,6 +31,7 @@ from quiesce_coordinator.config import CoordinatorConfig
 from quiesce_coordinator.health.conditions import Condition, ConditionKind, Severity
 from quiesce_coordinator.health.coordinators import CoordinatorRegistry
 from quiesce_coordinator.health.report import build_report
+from quiesce_coordinator.health.restriction import restrict_conditions
 from quiesce_coordinator.health.rules import find_conditions
 from quiesce_coordinator.health.state import (
     OBSERVER,
@@ -47,7 +48,7 @@ from quiesce_coordinator.scheduling.policies import find_continuous_policy, list
 from quiesce_coordinator.upkeep.archive_state import ArchiveStateStore
 from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkQueue
 from quiesce_coordinator.upkeep.repository_monitor import RepositoryMonitor
-from quiesce_coordinator.visibility import hide_texts, restrict_conditions
+from quiesce_coordinator.visibility import hide_texts
 from quiesce_core.base.paths import is_bucket_address, parse_repository_address
 from quiesce_core.schema.system import STAGING, SYSTEM
 from quiesce_core.server.admission import get_max_response_bytes

@@ -13,8 +13,8 @@ from quiesce.v1.snapshots_pb2 import RestoreSnapshotRequest
 from quiesce.v1.users_pb2 import User
 from quiesce_coordinator.api.jobs import redact_job
 from quiesce_coordinator.health.conditions import Condition, ConditionKind, Severity
+from quiesce_coordinator.health.restriction import restrict_conditions
 from quiesce_coordinator.jobs.results import build_failure
-from quiesce_coordinator.visibility import restrict_conditions
 from quiesce_core.server.access import CALLER, Caller
 
 OPERATOR = Caller.from_user(User(name="olga", roles=[ROLE_OPERATOR], databases=["shop"]))
