@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 import structlog
 
-from quiesce.addresses import to_client_address, to_internal_address
+from quiesce.addresses import is_same_or_successor, to_client_address, to_internal_address
 from quiesce.durations import LOCAL_POLL_S, NODE_STATUS_TIMEOUT_S, SLOW_POLL_S
 from quiesce.errors import InvalidRequest, NodeRemoved, QuiesceError, WrongCluster
 from quiesce.internal.v1.peer_pb2 import (
@@ -34,7 +34,7 @@ from quiesce.internal.v1.peer_pb2 import (
 from quiesce.tasks import cancel_tasks
 from quiesce.v1.node_pb2 import StateTransferStatus
 from quiesce_core.base.waiting import Notifier, subscribe
-from quiesce_core.server.daemon_certificate import is_same_or_successor, list_retired_node_ids
+from quiesce_core.server.daemon_certificate import list_retired_node_ids
 from quiesce_node.raft.checkpoint_receiver import CheckpointReceiver
 from quiesce_node.raft.node import PeerMessages, RaftThread
 from quiesce_node.raft.options import ConsensusOptions

@@ -62,11 +62,9 @@ def find_revoked_access(repository: Repository, snapshot: Manifest, until: Chang
     ends = [_read_end(timeline, snapshot, position, accounts)]
     for successor, fork in successors:
         end = _read_end(successor, successor.snapshots[-1], ChangePosition(0), None)
-        if (
-            fork < position
-            and end.accounts is not None
-            and (inherited := _read_accounts_at(timeline, fork)) is not None
-        ):
+        # Without the accounts at the fork, everything that the successor lacks counts as revoked.
+        inherited = _read_accounts_at(timeline, fork) if fork < position else None
+        if inherited is not None and end.accounts is not None:
             end = end._replace(accounts=_merge_branches(inherited, accounts, end.accounts))
         ends.append(end)
     revoked = RevokedAccess(
