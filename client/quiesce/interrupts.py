@@ -65,6 +65,7 @@ def _repeat_interrupt() -> None:
             else:
                 # Unlike `interrupt_main`, a real signal also ends a blocking system call.
                 signal.pthread_kill(main_thread_id, signal.SIGINT)
+            # This polls, because nothing announces that the main thread has begun to block.
             time.sleep(LOCAL_POLL_S)
 
     previous_handler = signal.signal(signal.SIGINT, raise_interrupt)
