@@ -392,7 +392,8 @@ class ClusterMembers:
 
         The check only sees a node as active if the node has sent a message since this call began. Normally a dead
         node appears active for up to an election timeout, which is too stale for an irreversible change. Retrying
-        also gives a new leader time to hear from the other nodes.
+        also gives a new leader time to hear from the other nodes. The last attempt ignores the first half of the wait,
+        in which the last messages of a dead node may still have arrived.
 
         Args:
             check: called with each member's progress, and with whether this is the last attempt. It raises
@@ -403,8 +404,9 @@ class ClusterMembers:
         async def run_check(is_last_attempt: bool = False) -> None:
             # Raises an error if this node is no longer the leader.
             self._leadership.get_voters_as_leader()
+            since_tick = (start_tick + self._consensus.get_status().tick) // 2 if is_last_attempt else start_tick
             progress = {
-                node_id: replace(peer, active=node_id == self._node_id or peer.last_contact_tick > start_tick)
+                node_id: replace(peer, active=node_id == self._node_id or peer.last_contact_tick > since_tick)
                 for node_id, peer in self._leadership.get_member_progress().items()
             }
             check(progress, is_last_attempt)

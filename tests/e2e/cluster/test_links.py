@@ -13,6 +13,12 @@ from tests.support.e2e.large_writes import create_pages, wait_until_replicated, 
 pytestmark = pytest.mark.timeout(600)
 
 
+def wait_until_missed(cluster, client):
+    """Messages that have already crossed a link still arrive after it is cut."""
+    leader = cluster.leader()
+    until(lambda: not all(member.active for member in client.admin.status(leader).members), 30, "a node is missed")
+
+
 @pytest.mark.long
 def test_leader_whose_entries_reach_no_follower_is_replaced_and_catches_up(tmp_path: Path) -> None:
     with LinkedCluster(tmp_path, stable_leader=False) as cluster, cluster.client(timeout_s=300) as client:
@@ -46,6 +52,7 @@ def test_node_that_is_cut_off_is_not_removed_as_dead(tmp_path: Path) -> None:
     with LinkedCluster(tmp_path) as cluster, cluster.client() as client:
         follower = cluster.followers()[0]
         cluster.links.isolate(follower)
+        wait_until_missed(cluster, client)
 
         with pytest.raises(MembershipChangeRefused, match="may still be running"):
             client.admin.remove_node(follower)
@@ -60,10 +67,9 @@ def test_node_that_is_cut_off_is_not_removed_as_dead(tmp_path: Path) -> None:
 @pytest.mark.long
 def test_leadership_transfer_to_a_node_that_is_cut_off_names_that_node(tmp_path: Path) -> None:
     with LinkedCluster(tmp_path) as cluster, cluster.client(timeout_s=10) as client:
-        leader = cluster.leader()
         follower = cluster.followers()[0]
         cluster.links.isolate(follower)
-        until(lambda: not all(member.active for member in client.admin.status(leader).members), 30, "it is missed")
+        wait_until_missed(cluster, client)
 
         with pytest.raises(NodeCannotLead, match=f"Node {follower} .* does not respond to the leader"):
             client.admin.transfer_leadership(follower)

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -33,6 +34,9 @@ class FakeLeader(ScriptedConsensus):
         self.empty: set[int] = set()
         self.refuses = False
         self.heard: Callable[[], set[int]] = set
+        # The tick at which the last message of a silent node arrives.
+        self.last_contact_tick = 0
+        self._start_s = asyncio.get_running_loop().time()
         stand_in: Any = self
         stand_in.peers.is_down = lambda node: node in self.dead
         self.members = ClusterMembers(
@@ -57,16 +61,17 @@ class FakeLeader(ScriptedConsensus):
     def get_status(self) -> ConsensusStatus:
         """A node that has just died still counts as active. Only the tick of its last message shows the death."""
         silent = self.dead | self.heard()
+        tick = int((asyncio.get_running_loop().time() - self._start_s) * 100)
         self.progress = {
             node.node_id: PeerProgress(
                 match=0 if node.node_id in self.empty else 9,
                 active=True,
                 learner=node.learner,
-                last_contact_tick=0 if node.node_id in silent else 1,
+                last_contact_tick=min(self.last_contact_tick, tick) if node.node_id in silent else tick + 1,
             )
             for node in self.membership.nodes
         }
-        return super().get_status()
+        return replace(super().get_status(), tick=tick)
 
     async def remove(self, node: int, *, force: bool = False) -> list[int]:
         answer = await self.members.remove(node, 2, force=force)
@@ -139,6 +144,13 @@ async def test_node_that_is_only_silent_is_not_taken_for_dead() -> None:
     with pytest.raises(MembershipChangeRefused, match="node 3 may still be running"):
         await leader.add_without_id("h:3")
     assert await leader.remove(3, force=True) == [1, 2]
+
+
+@in_virtual_time
+async def test_node_that_has_just_died_is_removed_although_its_last_message_arrives_late():
+    leader = FakeLeader(3, dead=[3])
+    leader.last_contact_tick = 5
+    assert await leader.remove(3) == [1, 2]
 
 
 @in_virtual_time
