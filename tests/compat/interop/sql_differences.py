@@ -74,6 +74,7 @@ EXTRA_DIGITS = "some numbers from 10⁷, such as `3e10`"
 BLANK_LINKS = "a blank string or a document compared with a link"
 DECIMAL_TEXTS = "a DECIMAL equal to a string with more or fewer zeros"
 COLLATED_BETWEEN = "`COLLATE ci` in BETWEEN"
+DECIMAL_QUOTIENTS = "a DECIMAL quotient or `avg`"
 FRACTIONAL_BOUNDS = "an integer BETWEEN fractions"
 COLLATED_MEMBERS = "`COLLATE ci` in IN, NOT IN, CONTAINS and the like"
 LOST_COLLATION = "`COLLATE ci` in `links CONTAINS (condition)`, `links[condition]` and `FROM (SELECT *, …)`"
@@ -96,7 +97,7 @@ ALL_DIFFERENCES = (
     TEXT_OF_OBJECTS, BYTES, SURROGATES, NULL_IN_METHODS, SMALL_AVERAGE, MIXED_ORDER, DEFINED_PATHS, BAGS, ORDERED_THIS,
     NULL_CHAINS, GRAPH_OPERANDS, LOADED_LINKS, LINKED_DOCUMENTS, EXTRA_DIGITS, BLANK_LINKS, EMBEDDED_VERTICES,
     DECIMAL_TEXTS, COLLATED_BETWEEN, COLLATED_MEMBERS, LOST_COLLATION, COLLECTED_EDGES, AFTERNOONS, WIDENED_FRACTIONS,
-    FRACTIONAL_BOUNDS,
+    FRACTIONAL_BOUNDS, DECIMAL_QUOTIENTS,
 )  # fmt: skip
 
 _ORDERING = ("<", "<=", ">", ">=", "BETWEEN")
@@ -383,6 +384,11 @@ def _inspect_texts(operator: str, values: list[Any]) -> Iterator[str]:
 def _inspect_arithmetic(operator: str, values: list[Any]) -> Iterator[str]:
     if operator in ("+", "-", "*", "/", "%"):
         yield from _inspect_widening(values)
+    if operator == "/" and all(map(is_number, values)):
+        with suppress(QuiesceError):
+            quotient = apply_arithmetic("/", *values)
+            if isinstance(quotient, Decimal) and not quotient.same_quantum(Decimal(values[0])):
+                yield DECIMAL_QUOTIENTS
     if operator in ("+", "-", "*", "/") and all(get_type(value) in _SMALL_INTEGERS for value in values) and values[1]:
         yield from _inspect_number_size(apply_arithmetic(operator, *values), 1 << 31)
 
@@ -527,6 +533,8 @@ def _inspect_column(operator: str, values: list[Any]) -> Iterator[str]:
         yield DOCUMENTS
     if operator == "avg" and any(get_type(number) in (ValueType.BYTE, ValueType.SHORT) for number in numbers):
         yield SMALL_AVERAGE
+    if operator == "avg" and any(isinstance(number, Decimal) for number in numbers):
+        yield DECIMAL_QUOTIENTS
     if operator in ("sum", "avg"):
         yield from _inspect_widening(numbers)
         yield from _inspect_number_size(sum(abs(number) for number in numbers if type(number) is int), 1 << 31)

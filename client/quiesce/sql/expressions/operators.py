@@ -44,6 +44,8 @@ from quiesce.sql.syntax import Comparator
 
 # Java's BigDecimal is exact for all operations except division.
 _EXACT = Context(prec=1_000)
+# The significant digits of a quotient that does not end, as in IEEE 754's decimal128.
+_QUOTIENT_DIGITS = 34
 # Adding two integers below this bound cannot overflow their type.
 _HALF_RANGES = {int: 1 << 30, Long: 1 << 62}
 
@@ -123,8 +125,7 @@ def _apply_to_numbers(operator: str, left: Any, right: Any) -> Any:
             case ValueType.DOUBLE:
                 return _apply_to_floats(operator, _widen_to_double(left), _widen_to_double(right))
             case ValueType.DECIMAL:
-                wide_left = _widen_to_decimal(left, is_dividend=operator == "/")
-                decimal = _apply_to_decimals(operator, wide_left, _widen_to_decimal(right))
+                decimal = _apply_to_decimals(operator, _widen_to_decimal(left), _widen_to_decimal(right))
                 # Java has no negative zero.
                 return decimal or decimal.copy_abs()
         return _fit_integer(_apply_to_integers(operator, int(left), int(right)), is_long=wider_type is ValueType.LONG)
@@ -138,14 +139,13 @@ def _widen_to_double(number: Any) -> float:
     return float(convert(number, ValueType.DOUBLE) if isinstance(number, Float) else number)
 
 
-def _widen_to_decimal(number: Any, *, is_dividend: bool = False) -> Decimal:
+def _widen_to_decimal(number: Any) -> Decimal:
     """Convert an operand, so that the FLOAT 0.1 becomes 0.1 and not 0.100000001490116."""
     binary = Decimal(number)
     if not isinstance(number, float) or not binary.is_finite():
         return binary
     printed: Decimal = convert(number, ValueType.DECIMAL)
-    # A quotient is rounded to the scale of its dividend, so the dividend keeps the longer scale of its binary value.
-    return _EXACT.quantize(printed, binary) if is_dividend or printed == binary else printed
+    return binary if printed == binary else printed
 
 
 def _fit_integer(result: int | float, *, is_long: bool) -> Any:
@@ -210,9 +210,16 @@ def _apply_to_decimals(operator: str, left: Decimal, right: Decimal) -> Decimal:
             quotient = _EXACT.quantize(quotient, quotient_last_place)
             return _EXACT.subtract(left, _EXACT.multiply(quotient, right))
         case _:
-            # Division keeps the scale of the left operand, as BigDecimal.divide does: 1.00 / 3 is 0.33.
-            left_last_place = Decimal((0, (1,), int(left.as_tuple().exponent)))
-            return _EXACT.divide(left, right).quantize(left_last_place, ROUND_HALF_UP, _EXACT)
+            return _divide_decimals(left, right)
+
+
+def _divide_decimals(dividend: Decimal, divisor: Decimal) -> Decimal:
+    """Keep the scale of the dividend if that is exact. OrientDB always rounds to it, so its 10 / 4 is 3."""
+    scaled = _EXACT.quantize(_EXACT.divide(dividend, divisor), dividend)
+    if _EXACT.multiply(scaled, divisor) == dividend:
+        return scaled
+    digits = max(_QUOTIENT_DIGITS, len(scaled.as_tuple().digits))
+    return Context(prec=digits, rounding=ROUND_HALF_UP).divide(dividend, divisor)
 
 
 def compute_average(total: Any, count: int) -> Any:

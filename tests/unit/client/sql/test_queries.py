@@ -304,6 +304,10 @@ def test_between_keeps_the_fractions_of_its_bounds(low: str, high: str) -> None:
     assert [row["n"] for row in people.run(f"{numbers} where n between {low} and {high}")] == expected != []
 
 
+def test_as_long_drops_the_fraction_of_a_bound():
+    assert create_people().run("select n from (select 1 as n) where n between (1.5).asLong() and 2") == [{"n": 1}]
+
+
 def test_a_fraction_keeps_its_digits_in_a_wider_type() -> None:
     people = create_people()
     for expression, expected in (
@@ -335,7 +339,24 @@ def test_types_of_results() -> None:
     people.run("insert into Person set name = 'Pi', exact = 1")
     people.run("create property Person.exact decimal")
     people.run("update Person set exact = '301230.50' where name = 'Pi'")
-    assert people.run("select exact / 7 as q from Person where exact = 301230.5") == [{"q": Decimal("43032.93")}]
+    assert people.run("select exact / 8 as q from Person where exact = 301230.5") == [{"q": Decimal("37653.8125")}]
+
+
+@pytest.mark.parametrize(
+    ("expression", "expected"),
+    [
+        ("'10'.asDecimal() / 4", "2.5"),
+        ("'10.00'.asDecimal() / 4", "2.50"),
+        ("'100'.asDecimal() / 0.5", "200"),
+        ("'-20.00'.asDecimal() / 3", "-6." + "6" * 32 + "7"),
+        (f"'{10**40}'.asDecimal() / 3", "3" * 40),
+        ("avg(['1'.asDecimal(), '2'.asDecimal()])", "1.5"),
+        ("('20.00'.asDecimal() / 3).format('%.2f').asDecimal()", "6.67"),
+    ],
+)
+def test_decimal_quotient_is_rounded_only_on_request(expression, expected):
+    [row] = create_people().run(f"select {expression} as n from Person limit 1")
+    assert Decimal(row["n"]).as_tuple() == Decimal(expected).as_tuple()
 
 
 def build_database_from_bodies(*bodies: bytes) -> SqlDatabase:
