@@ -220,16 +220,15 @@ class PartRecovery:
         if self._schema_changes:
             # The unfinished run had recreated all classes before it saved its start.
             raise RepeatedRecoveryUnsafe(detail="it would recreate a class that has been dropped since")
-        # A job that is taken over is still running, so it stops only if there is a sign of such a removal.
-        if self._lacks_later_writes and self._attempt.number == 1 and self._sheet.count_needed():
+        if self._lacks_later_writes and self._sheet.count_needed():
             detail = "their writes are unknown. The cluster keeps them for an hour, and only with continuous backup"
             raise RepeatedRecoveryUnsafe(detail=detail)
         for task in chain.from_iterable(chain.from_iterable(self._sheet.read_needed_tasks())):
             self._attempt.report_progress("check")
             if not isinstance(task, LinkTask) or self.rules.graph.is_edge(task.target):
                 continue
-            # A lightweight edge has no record, so its deletion shows only as a write to both ends.
-            if all(self._sheet.find_later_writes(rid).by_client for rid in (task.vertex, task.target)):
+            # A lightweight edge has no record, so its deletion shows only in the writes to both ends.
+            if all(self._sheet.find_later_writes(rid).may_have_lost_links for rid in (task.vertex, task.target)):
                 detail = f"a client may have deleted the lightweight edge between {task.vertex} and {task.target}"
                 raise RepeatedRecoveryUnsafe(detail=detail)
 

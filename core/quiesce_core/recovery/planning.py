@@ -160,8 +160,8 @@ class LaterWrites(NamedTuple):
     # An upper bound for the record's version at that start, or None if unknown.
     start_version: int | None = None
     is_deleted: bool = False
-    # Whether a statement other than a recovery has written it.
-    by_client: bool = False
+    # Whether a client has removed any of its links, or has written a whole body, which does not show what was removed.
+    may_have_lost_links: bool = False
 
 
 class Obstacle(NamedTuple):

@@ -62,7 +62,7 @@ CREATE TABLE links (vertex, bag, target, times, at_most, needed, PRIMARY KEY (ve
 -- For an undo: the history of each record that the statements wrote.
 CREATE TABLE traces (id BLOB PRIMARY KEY, trace);
 -- For a recovery that continues an unfinished one: see `LaterWrites`.
-CREATE TABLE later_writes (id BLOB PRIMARY KEY, start_version, is_deleted, by_client) WITHOUT ROWID;
+CREATE TABLE later_writes (id BLOB PRIMARY KEY, start_version, is_deleted, may_have_lost_links) WITHOUT ROWID;
 -- The record tasks that still need a write. Tasks with the same non-zero `turn` must be written together.
 CREATE TABLE needed (id BLOB PRIMARY KEY, stage, turn) WITHOUT ROWID;
 CREATE INDEX needed_in_order ON needed (stage, turn, id);
@@ -163,10 +163,11 @@ class Worksheet:
         """Add writes from the change log. They must be in log order."""
         for write in writes:
             old_version = write.version - 1 if write.action in ("update", "link") else None
+            only_adds_links = write.link_change and not any(links.removed for links in write.link_change.fields)
             self._execute(
                 "INSERT INTO later_writes VALUES (?1, ?2, ?3, ?4)"
-                " ON CONFLICT (id) DO UPDATE SET is_deleted = ?3, by_client = by_client OR ?4",
-                (_pack_id(write.rid), old_version, write.action == "delete", by_client),
+                " ON CONFLICT (id) DO UPDATE SET is_deleted = ?3, may_have_lost_links = may_have_lost_links OR ?4",
+                (_pack_id(write.rid), old_version, write.action == "delete", by_client and not only_adds_links),
             )
 
     def find_later_writes(self, rid: RID) -> LaterWrites:

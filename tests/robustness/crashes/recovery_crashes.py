@@ -26,6 +26,7 @@ _PEOPLE = BATCH_OPERATIONS + 500
 # The kind of recovery that needs continuous backup. Its statement must fit into the small change log of the harness.
 UNDO = "undo"
 _UPDATED_PEOPLE = 1_200
+_WRITES_UNKNOWN = "their writes are unknown"
 COORDINATOR_DIES = "recovery: coordinator"
 # The coordinator and its child stand still. They continue after another coordinator has finished the job.
 COORDINATOR_REPLACED = "recovery: replaced"
@@ -123,13 +124,16 @@ class RecoveryCrashes:
         if job.state == JOB_STATE_SUCCEEDED:
             if victim in (CHILD_DIES, CANCELLED):
                 raise InvariantViolated(f"an interrupted recovery looks finished: {job}")
-        elif victim in (COORDINATOR_DIES, COORDINATOR_REPLACED) or job.error.reason != RecoveryUnfinished.reason:
+        elif job.error.reason != RecoveryUnfinished.reason or (
+            # Without continuous backup, a takeover stops, because it cannot tell what clients have deleted.
+            victim in (COORDINATOR_DIES, COORDINATOR_REPLACED) and _WRITES_UNKNOWN not in job.error.message
+        ):
             raise InvariantViolated(f"the job has ended wrongly: {job}")
         else:
             self._field.restart(self._field.cluster.coordinator)
             self._field.expect(self._field.answers, 60, "the coordinator leads")
             error = self._recover(options)
-            if isinstance(error, RepeatedRecoveryUnsafe) and "their writes are unknown" in str(error):
+            if isinstance(error, RepeatedRecoveryUnsafe) and _WRITES_UNKNOWN in str(error):
                 error = self._recover({**options, "force": True})
             if isinstance(error, QuiesceError):
                 raise InvariantViolated(f"the same request does not finish the part: {error}")

@@ -198,7 +198,8 @@ def test_a_rerun_keeps_deletions_and_changes_of_intact_records(site: ArchivedSit
 
 @pytest.mark.usefixtures("single_steps")
 @pytest.mark.parametrize("event", ["undone", "trimmed", "off"])
-def test_a_rerun_finishes_after_an_undo_but_needs_force_without_the_change_log(site: ArchivedSite, event: str) -> None:
+@pytest.mark.parametrize("attempt", [1, 2], ids=["new job", "takeover"])
+def test_a_rerun_finishes_after_an_undo_but_needs_force_without_the_change_log(site, event, attempt):
     recover = partial(site.recover, site.back_up(), "Person")
     expected = read_documents(site)
     site.sql("DELETE VERTEX Person")
@@ -209,6 +210,7 @@ def test_a_rerun_finishes_after_an_undo_but_needs_force_without_the_change_log(s
     else:
         site.replica.apply_ok(trim(site.position) if event == "trimmed" else set_change_log(enabled=False))
     site.attempt = unfinished
+    site.attempt.number = attempt
     if event != "undone":
         with pytest.raises(RepeatedRecoveryUnsafe, match="their writes are unknown"):
             recover(continues=True)
@@ -235,6 +237,24 @@ def test_a_rerun_needs_force_to_bring_back_what_has_no_record(site: ArchivedSite
     with pytest.raises(RepeatedRecoveryUnsafe, match=removed):
         recover(continues=True)
     assert recover(continues=True, force=True).put_back
+
+
+@pytest.mark.usefixtures("single_steps")
+def test_a_rerun_brings_back_a_lightweight_edge_between_vertices_that_only_gained_edges(site):
+    def set_edge(*, exists):
+        for rid, bag, target in ((BOB, "out_Knows", CY), (CY, "in_Knows", BOB)):
+            site.write([update(rid, {**site.read(rid).document(), bag: LinkBag([target] * exists)}, unsafe=True)])
+
+    set_edge(exists=True)
+    site.sql("CREATE CLASS Note", "INSERT INTO Note SET n = 1", "INSERT INTO Note SET n = 2")
+    recover = partial(site.recover, site.back_up(), "Person", "Note")
+    site.sql("DROP CLASS Note")
+    set_edge(exists=False)
+    interrupt(site, recover, after_writes=1)
+    assert CY not in site.read(BOB)["out_Knows"]
+    site.sql(f"CREATE EDGE Knows FROM {CY} TO {BOB}")
+    recover(continues=True)
+    assert CY in site.read(BOB)["out_Knows"]
 
 
 @pytest.mark.usefixtures("single_steps")
