@@ -62,8 +62,7 @@ def find_revoked_access(repository: Repository, snapshot: Manifest, until: Chang
     ends = [_read_end(timeline, snapshot, position, accounts)]
     for successor, fork in successors:
         end = _read_end(successor, successor.snapshots[-1], ChangePosition(0), None)
-        # Without the accounts at the fork, everything that the successor lacks counts as revoked.
-        inherited = _read_accounts_at(timeline, fork) if fork < position else None
+        inherited = _read_inherited_accounts(timeline, fork, position) if fork < position else None
         if inherited is not None and end.accounts is not None:
             end = end._replace(accounts=_merge_branches(inherited, accounts, end.accounts))
         ends.append(end)
@@ -163,16 +162,20 @@ def _read_end(timeline: Timeline, base: Manifest, position: ChangePosition, acco
     return _TimelineEnd(accounts, time_ms, is_current)
 
 
-def _read_accounts_at(timeline: Timeline, position: ChangePosition) -> _Accounts | None:
-    """Return the accounts at a position, or None if the repository no longer has them."""
-    for snapshot in reversed(timeline.snapshots):
-        start = get_snapshot_position(snapshot)
-        if start <= position and snapshot.user_table is not None:
-            with suppress(*_ARCHIVE_ERRORS):
-                accounts = _read_snapshot_accounts(timeline.archive.repository, snapshot)
-                _replay_accounts(accounts, ChangeRange(timeline.archive, start, position))
-                return accounts
-            break
+def _read_inherited_accounts(timeline: Timeline, fork: ChangePosition, until: ChangePosition) -> _Accounts | None:
+    """Return the accounts at a fork or, if they are lost, in the next snapshot up to `until`. None if there is none.
+
+    The successor cannot have inherited any access that is newer than that snapshot.
+    """
+    snapshots = [snapshot for snapshot in timeline.snapshots if snapshot.user_table is not None]
+    earlier = [snapshot for snapshot in snapshots if get_snapshot_position(snapshot) <= fork]
+    later = [snapshot for snapshot in snapshots if fork < get_snapshot_position(snapshot) <= until]
+    for snapshot in earlier[-1:] + later:
+        with suppress(*_ARCHIVE_ERRORS):
+            accounts = _read_snapshot_accounts(timeline.archive.repository, snapshot)
+            if (start := get_snapshot_position(snapshot)) < fork:
+                _replay_accounts(accounts, ChangeRange(timeline.archive, start, fork))
+            return accounts
     return None
 
 

@@ -204,14 +204,19 @@ BRANCH_CASES = {
 
 
 @pytest.mark.parametrize("case", BRANCH_CASES)
-def test_successor_from_an_earlier_point_revokes_what_it_inherited(source: ArchivedReplica, case: str) -> None:
+@pytest.mark.parametrize("fork", ["kept", "deleted"])
+def test_successor_from_an_earlier_point_revokes_what_it_inherited(source, case, fork):
     inherited = {"databases": ["a", "b"]}
     own, later, expected = (
         None if fields is None else build_account(**inherited | fields) for fields in BRANCH_CASES[case]
     )
-    source.back_up("s0")
+    if fork == "kept":
+        source.back_up("s0")
     store(source, build_account(**inherited))
     fork_index = source.replica.state.applied[0]
+    if fork == "deleted":
+        store(source, build_account(**inherited))
+        source.back_up("s0")
     store(source, own)
     restored = source.back_up("s1")
     source.write_file()
