@@ -40,7 +40,9 @@ def is_snapshot_file(argument: str, *, has_repository: bool = True) -> bool:
     from quiesce_core.repository.snapshots.names import is_valid_name
     from quiesce_core.snapshot.manifest import LATEST, is_generated_snapshot_id, is_snapshot_id
 
-    if argument in ("", LATEST) or is_generated_snapshot_id(argument):
+    if has_repository and (argument == LATEST or is_generated_snapshot_id(argument)):
+        return False
+    if not argument:
         return False
     if not (is_snapshot_id(argument) or is_valid_name(argument)):
         return True

@@ -105,7 +105,8 @@ def test_local_file_does_not_shadow_a_snapshot(capsys: Capture) -> None:
         with pytest.raises(click.UsageError, match=f"Write ./{name} for the file"):
             snapshot_files.is_snapshot_file(name)
         assert snapshot_files.is_snapshot_file(f"./{name}")
-    assert run_for_reason(capsys, "restore", "backup", "--data", "data") == "DAMAGED_SNAPSHOT_FILE"
+    for name in names:
+        assert run_for_reason(capsys, "restore", name, "--data", "data") == "DAMAGED_SNAPSHOT_FILE"
 
 
 def test_recover_refuses_empty_names_before_it_connects(capsys: Capture) -> None:
