@@ -15,7 +15,7 @@ class PromotionCheckPending(NotApplied, status=Status.UNAVAILABLE, scope=Scope.C
     """All voters of a cluster with a declared standby have restarted. The client retries until its timeout expires."""
 
     template = (
-        "The cluster has restarted, so writes and reads wait up to {seconds} s for a coordinator to check "
+        "The cluster has restarted, so this request waits up to {seconds} s for a coordinator to check "
         "that no standby was promoted. Make sure that a coordinator is running, and try again."
     )
 

@@ -133,7 +133,7 @@ _TOKEN_CACHE_SIZE = 1_000
 REAUTHORIZE_INTERVAL_S = 5.0
 # The event name of audit lines in the daemon's log. Only authorized callers can trigger them.
 AUDIT_EVENT = "audit"
-# A restricted user sees this instead of a text that could name another database.
+# Replaces free text, such as an error, for a user who is restricted to some databases. The text could name others.
 HIDDEN_FROM_RESTRICTED = "(hidden: requires access to all databases)"
 
 

@@ -251,7 +251,8 @@ async def test_change_that_is_applied_after_a_demotion_is_refused(tmp_path: Path
 async def test_replaced_cluster_serves_stale_reads_only_with_its_keys(tmp_path: Path) -> None:
     replica = Replica(tmp_path)
     promotion_check = Mock(is_holding=True, wait_to_read=mock.AsyncMock(side_effect=build_pending_error()))
-    reads = ViewProvider(Mock(), replica.state, promotion_check)
+    consensus = Mock()
+    reads = ViewProvider(consensus, replica.state, promotion_check)
 
     async def read_as(caller: Caller) -> None:
         CALLER.set(caller)
@@ -261,6 +262,12 @@ async def test_replaced_cluster_serves_stale_reads_only_with_its_keys(tmp_path: 
     with pytest.raises(PromotionCheckPending):
         await read_as(administrator)
     await read_as(Caller("key-holder", ALL_RIGHTS))
+
+    # After the check, the node must catch up, because it may not have applied the demotion yet.
+    promotion_check.wait_to_read.side_effect = None
+    consensus.await_read_barrier = mock.AsyncMock(side_effect=NoLeader())
+    with pytest.raises(NoLeader):
+        await read_as(administrator)
     promotion_check.is_holding = False
 
     replica.apply_ok(demote())
