@@ -281,6 +281,21 @@ def test_existing_cluster_gets_another_repository_and_keeps_it(
         assert "s3://backups/shop" in str(supervisor.call_args.args[0][COORDINATOR])
 
 
+def replace_daemons(monkeypatch, users=()):
+    """Let `quiesce up` end once it has created an administrator. Return the client that it calls."""
+    client = AsyncMock()
+    client.admin.members.return_value.cluster_id = "c1"
+    client.users.list.return_value = [models.User.from_proto(user) for user in users]
+    client.users.create_token.return_value = Mock(token="")
+    monkeypatch.setattr(up, "AsyncClient", lambda *_, **__: nullcontext(client))
+    monkeypatch.setattr(up, "Supervisor", lambda *_: Mock(run=lambda: async_until(lambda: client.users.create.called)))
+    monkeypatch.setattr(up, "wait_until_ready", AsyncMock(return_value=1))
+    for name in ("check_addresses_free", "use_certificates", "write_contexts"):
+        monkeypatch.setattr(up, name, Mock())
+    monkeypatch.setattr(os, "umask", Mock())
+    return client
+
+
 @pytest.mark.parametrize(
     ("users", "admin_name"),
     [
@@ -296,16 +311,7 @@ def test_new_administrator_gets_a_free_name_and_a_password_that_bundles_redact(
     users: list[User],
     admin_name: str,
 ) -> None:
-    client = AsyncMock()
-    client.admin.members.return_value.cluster_id = "c1"
-    client.users.list.return_value = [models.User.from_proto(user) for user in users]
-    client.users.create_token.return_value = Mock(token="")
-    monkeypatch.setattr(up, "AsyncClient", lambda *_, **__: nullcontext(client))
-    monkeypatch.setattr(up, "Supervisor", lambda *_: Mock(run=lambda: async_until(lambda: client.users.create.called)))
-    monkeypatch.setattr(up, "wait_until_ready", AsyncMock(return_value=1))
-    for name in ("check_addresses_free", "use_certificates", "write_contexts"):
-        monkeypatch.setattr(up, name, Mock())
-    monkeypatch.setattr(os, "umask", Mock())
+    client = replace_daemons(monkeypatch, users)
     monkeypatch.setattr(Output, "is_terminal", True)
     assert run(["up", "--data", str(tmp_path / "data")]) == 0
     password = client.users.create.call_args.kwargs["password"]
@@ -313,6 +319,23 @@ def test_new_administrator_gets_a_free_name_and_a_password_that_bundles_redact(
     assert client.users.create.call_args.args == client.users.create_token.call_args.args == (admin_name,)
     assert password in output
     assert password not in redact_secrets(output)
+
+
+@pytest.mark.parametrize(("port", "option"), [(7100, ""), (7200, " --context local-7200")])
+def test_cluster_on_other_ports_says_how_to_select_its_context(tmp_path, monkeypatch, capsys, port, option):
+    replace_daemons(monkeypatch)
+    assert run(["up", "--data", str(tmp_path / "data"), "--first-port", str(port)]) == 0
+    output = capsys.readouterr().out
+    assert f"  quiesce backup{option}\n" in output
+    assert ("quiesce context use local-7200" in output) == bool(option)
+
+
+def test_repositories_are_added_to_the_saved_ones(tmp_path, monkeypatch):
+    for repositories in (f"tape={tmp_path}/tape,disk={tmp_path}/old", f"disk={tmp_path}/new,nas={tmp_path}/nas", ""):
+        replace_daemons(monkeypatch)
+        assert run(["up", "--data", str(tmp_path / "data"), "--repositories", repositories]) == 0
+    expected = {"tape": f"{tmp_path}/tape", "disk": f"{tmp_path}/new", "nas": f"{tmp_path}/nas"}
+    assert read_layout(tmp_path / "data").repositories == expected
 
 
 # --- the processes

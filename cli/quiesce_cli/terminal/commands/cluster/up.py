@@ -26,7 +26,7 @@ from click.core import ParameterSource
 from quiesce.addresses import join_address, split_address, to_client_address, to_internal_address
 from quiesce.client import AsyncClient
 from quiesce.client.admin import to_status_protos
-from quiesce.contexts import LOCAL, ClusterContext, find_context_by_address, read_contexts
+from quiesce.contexts import LOCAL, ClusterContext, read_contexts
 from quiesce.durations import POLL_S, QUICK_TIMEOUT_S
 from quiesce.errors import (
     AddressInUse,
@@ -109,7 +109,7 @@ _SAMPLE_EXPORT = Path("examples/world-3.2.49.json.gz")
     "--repositories",
     type=NAME_OR_FILE,
     metavar="LIST",
-    help="Additional repositories, as NAME=ADDRESS,… The list is saved for later starts.",
+    help="Repositories to add, as NAME=ADDRESS,… They are saved in DIR/cluster.json for later starts.",
 )
 @click.option("--host", default="127.0.0.1", show_default=True, help="Address to listen on.")
 @click.option(
@@ -157,7 +157,9 @@ def start_local_cluster(
     if repository is not None:
         layout = msgspec.structs.replace(layout, repository=repository)
     if repositories is not None:
-        layout = msgspec.structs.replace(layout, repositories=parse_named_repositories("--repositories", repositories))
+        # Policies refer to the saved repositories, so they must stay.
+        added = parse_named_repositories("--repositories", repositories)
+        layout = msgspec.structs.replace(layout, repositories=layout.repositories | added)
 
     for address in (layout.repository, *layout.repositories.values()):
         check_repository_user(address)
@@ -385,30 +387,26 @@ def _format_welcome(
         lines += [f"To log in to the status page, first set a password: quiesce users password {access['user']}", ""]
 
     lines.append("Next, in another terminal:")
-    # Suggest environment variables instead of switching the current context, which other terminals may be using.
-    nodes = ",".join(layout.members.values())
-    if _resolve_current_addresses("cluster") != nodes:
-        lines.append(f"  export QUIESCE_CLUSTER={nodes}")
-    if _resolve_current_addresses("coordinator") != layout.coordinator:
-        lines.append(f"  export QUIESCE_COORDINATOR={layout.coordinator}")
-
     suggests_sample = is_new and _SAMPLE_EXPORT.exists()
     commands = ["nodes", f"import {_SAMPLE_EXPORT} --database world" if suggests_sample else "databases"]
     if len(layout.members) > 1:
         commands.append("backup")
-    # Commands look up their credentials by address. After a test restore, that may find the original cluster's context,
-    # which has the same addresses but different credentials. The suggested commands must then specify our context.
-    default_context = find_context_by_address(",".join(layout.addresses))
-    finds_other_context = default_context is not None and default_context[0] != access["context"]
-    context_option = f" --context {access['context']}" if finds_other_context else ""
+    name = access["context"]
+    # This command does not switch the current context, which other terminals and scripts may be using.
+    is_current = read_contexts().current_name == name
+    context_option = "" if is_current and _is_default_cluster(layout) else f" --context {name}"
     lines += [f"  quiesce {command}{context_option}" for command in commands]
+    if not is_current:
+        lines += ["", f"To use this cluster without --context, select its context: quiesce context use {name}"]
     lines += ["", "Press Ctrl-C here to stop all processes."]
     return "\n".join(lines)
 
 
-def _resolve_current_addresses(option_name: str) -> str:
-    """Return the addresses that other commands use now."""
-    return resolve_addresses(click.get_current_context(), option_name)
+def _is_default_cluster(layout: ClusterLayout) -> bool:
+    """Return whether commands without options reach this cluster. Environment variables can name another one."""
+    ctx = click.get_current_context()
+    addresses = [resolve_addresses(ctx, "cluster"), resolve_addresses(ctx, "coordinator")]
+    return addresses == [",".join(layout.members.values()), layout.coordinator]
 
 
 def check_addresses_free(layout: ClusterLayout, metrics_port: int | None = None) -> None:
