@@ -351,6 +351,10 @@ class CreateBackupRequest(Model[backup_job_pb2.CreateBackupRequest], message=bac
             not be mounted. The new repository inherits the old lock settings. Encrypted repositories cannot be created
             this way. Requires RIGHT_PROTECTION.
         full: ``bool``. Read and upload all records, without sharing objects with other snapshots.
+        replaces_original: ``bool``. Confirms that this restored cluster replaces the original one. Without it, a backup
+            into a repository of the original fails with REPOSITORY_OF_ORIGINAL, until a policy was resumed or created
+            for that repository, or a confirmed backup has succeeded. Never set it routinely, because a trial restore
+            could then displace production.
         request_id: ``str``. An idempotency key of up to 100 characters, chosen by the caller for each backup. If the
             response is lost, retry with the same id to follow the original job instead of starting another backup.
             Reusing an id for a different request fails with REQUEST_ID_REUSED. Coordinators keep the ids of the last
@@ -369,6 +373,7 @@ class CreateBackupRequest(Model[backup_job_pb2.CreateBackupRequest], message=bac
     cluster_id: str
     create_repository: bool
     full: bool
+    replaces_original: bool
     request_id: str
 
 

@@ -237,6 +237,7 @@ class RunningCoordinator:
             repositories,
             context.lineage_checker,
             partial(find_job_policy, context.policies),
+            context.trial_guard.refuse_reserved,
             config.timeouts,
         )
 

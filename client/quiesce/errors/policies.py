@@ -32,6 +32,17 @@ class PolicyNotResumed(QuiesceError, status=Status.FAILED_PRECONDITION):
     )
 
 
+class RepositoryOfOriginal(NotApplied, status=Status.FAILED_PRECONDITION):
+    """A restored cluster may be only a trial, so it does not change the original cluster's backups unasked."""
+
+    template = (
+        "Nothing was changed, because repository `{repository}` belongs to the cluster that this one was restored "
+        "from, which may still be running. On a test cluster, use a repository of its own. If this cluster replaces "
+        "the original one, first resume or create a policy for that repository, or run `quiesce backup --repository "
+        "{repository:shell} --replaces-original`."
+    )
+
+
 class InvalidPolicy(InvalidRequest):
     template = (
         "Policy `{policy}` is not valid, so no policy was changed: {detail} Correct it, and apply the policies again."

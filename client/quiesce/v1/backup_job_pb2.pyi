@@ -226,6 +226,7 @@ class CreateBackupRequest(_message.Message):
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     CREATE_REPOSITORY_FIELD_NUMBER: _builtins.int
     FULL_FIELD_NUMBER: _builtins.int
+    REPLACES_ORIGINAL_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     policy: _builtins.str
     """The policy whose repository, databases, copies and retention apply to the snapshot. The request must not specify
@@ -263,6 +264,11 @@ class CreateBackupRequest(_message.Message):
     """
     full: _builtins.bool
     """Read and upload all records, without sharing objects with other snapshots."""
+    replaces_original: _builtins.bool
+    """Confirms that this restored cluster replaces the original one. Without it, a backup into a repository of the
+    original fails with REPOSITORY_OF_ORIGINAL, until a policy was resumed or created for that repository, or a
+    confirmed backup has succeeded. Never set it routinely, because a trial restore could then displace production.
+    """
     request_id: _builtins.str
     """An idempotency key of up to 100 characters, chosen by the caller for each backup. If the response is lost, retry
     with the same id to follow the original job instead of starting another backup. Reusing an id for a different
@@ -288,11 +294,12 @@ class CreateBackupRequest(_message.Message):
         cluster_id: _builtins.str = ...,
         create_repository: _builtins.bool = ...,
         full: _builtins.bool = ...,
+        replaces_original: _builtins.bool = ...,
         request_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "create_repository", b"create_repository", "databases", b"databases", "drain", b"drain", "fail_if_busy", b"fail_if_busy", "full", b"full", "label", b"label", "lease_ms", b"lease_ms", "node_id", b"node_id", "policy", b"policy", "rate_limit", b"rate_limit", "repository", b"repository", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "create_repository", b"create_repository", "databases", b"databases", "drain", b"drain", "fail_if_busy", b"fail_if_busy", "full", b"full", "label", b"label", "lease_ms", b"lease_ms", "node_id", b"node_id", "policy", b"policy", "rate_limit", b"rate_limit", "replaces_original", b"replaces_original", "repository", b"repository", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

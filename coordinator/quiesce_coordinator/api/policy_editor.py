@@ -114,6 +114,7 @@ class PolicyEditor:
 
         Raises:
             InvalidRequest, UnknownDatabase, UnknownRepository, ContinuousPolicyExists: the settings are refused.
+            RepositoryOfOriginal: see `TrialGuard`.
             RetentionNotConfirmed: the settings weaken a policy, or delete snapshots.
         """
         async with self._lock:
@@ -147,6 +148,8 @@ class PolicyEditor:
         for spec in changed_specs:
             with name_policy_in_errors(spec.name) if options.is_declarative else contextlib.nullcontext():
                 await self._validate(spec)
+        if options.is_declarative:
+            await self._refuse_move_to_original(changed_specs)
         losses = await self._describe_losses(old_specs, changed_specs, options)
         new_policies = await self._build_new_policies([spec for spec in specs if spec.name not in old_specs], options)
 
@@ -244,21 +247,23 @@ class PolicyEditor:
     async def _find_held_after_restore(self, specs: Sequence[PolicySpec]) -> set[str]:
         """Return the names of the new policies that must start paused, because the cluster was restored.
 
-        The original cluster may still be running, and the same file names its repositories. So an operator must first
-        resume backups, and must do so for each repository that the cluster already knows.
+        The original cluster may still be running, and the same file names its repositories and its heartbeats. So an
+        operator must first resume backups, and must do so for each of the original's repositories.
         """
-        if not (await self._context.client.admin.members()).proto.ancestors:
+        if not (await self._context.lineage_checker.fetch_lineage()).list_originals():
             return set()
-        repositories = self._context.repositories
-        await repositories.known.load()
-        resumed = [policy for policy in await self._policies.load_policies() if not policy.is_paused_since_restore]
-        released = {repositories.find_location(name) for policy in resumed for name in policy.repositories}
+        if all(policy.is_paused_since_restore for policy in await self._policies.load_policies()):
+            return {spec.name for spec in specs}
+        names = {name for spec in specs for name in list_repository_names(spec)}
+        reserved = {name for name in names if await self._context.trial_guard.is_reserved(name)}
+        return {spec.name for spec in specs if reserved.intersection(list_repository_names(spec))}
 
-        def is_held(name: str) -> bool:
-            repository = repositories.get(name)
-            return bool(repository.expected_protection.id) and repository.location not in released
-
-        return {spec.name for spec in specs if not resumed or any(map(is_held, list_repository_names(spec)))}
+    async def _refuse_move_to_original(self, specs: Sequence[PolicySpec]) -> None:
+        """Raise RepositoryOfOriginal if production's file would point a trial's own policy at production's backups."""
+        policies = await self._policies.load_policies()
+        resumed_names = {policy.spec.name for policy in policies if not policy.is_paused_since_restore}
+        for name in {name for spec in specs if spec.name in resumed_names for name in list_repository_names(spec)}:
+            await self._context.trial_guard.refuse_reserved(name)
 
     def _change_policy(self, policy: BackupPolicy, spec: PolicySpec, options: SaveOptions) -> BackupPolicy:
         now_ms = self._context.clock()

@@ -117,6 +117,7 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
         self._pruner = pruner
         self._monitor = monitor
         self._lineage_checker = context.lineage_checker
+        self._trial_guard = context.trial_guard
         self.running_restores = 0
         self._clock = context.clock
         self._idle_s = idle_s
@@ -350,6 +351,7 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
         The deletion is first tried without `force`, so that the `purge` right is required only in those cases.
         """
         repository = self._repositories.get(request.repository)
+        await self._trial_guard.refuse_reserved(repository.location)
         now_ms = self._clock()
         snapshot_id = await self._find_id_for_removal(repository, request.snapshot_id)
         remove = partial(remove_for_operator, snapshot_id=snapshot_id, now_ms=now_ms)

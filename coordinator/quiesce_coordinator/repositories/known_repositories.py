@@ -10,7 +10,7 @@ Anyone with a node's key can change or accept what the cluster has recorded. The
 
 import asyncio
 import time
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 import msgspec
 import structlog
@@ -45,6 +45,8 @@ class KnownRepository(msgspec.Struct, frozen=True):
     names: tuple[str, ...] = ()
     # If an administrator accepted this protection, the repository may hold copies of better protected snapshots.
     accepted: bool = False
+    # The cluster that recorded the protection. A restore inherits the record. Empty up to 0.7.0.
+    cluster_id: str = ""
 
     @property
     def protection(self) -> Protection:
@@ -67,6 +69,7 @@ class KnownRepositories:
     """
 
     def __init__(self, client: DaemonClient, configured: Mapping[str, str], min_lock_days: Mapping[str, int]) -> None:
+        self._client = client
         self._configured = configured
         self._min_lock_days = min_lock_days
         self._store = ConfirmedDocumentStore(client, KNOWN_REPOSITORIES)
@@ -120,6 +123,10 @@ class KnownRepositories:
         """Return whether an administrator has accepted the protection of a repository."""
         return location in self._entries and self._entries[location].value.accepted
 
+    def is_inherited(self, location: str, own_cluster_ids: Collection[str]) -> bool:
+        """Return whether a repository was recorded, and not by one of these clusters."""
+        return location in self._entries and self._entries[location].value.cluster_id not in own_cluster_ids
+
     async def store_protection(
         self, location: str, actual: Protection, *, replace: bool = False, accept: bool = False
     ) -> None:
@@ -141,7 +148,8 @@ class KnownRepositories:
             if location in self._entries and not (replace or accept):
                 repository = msgspec.structs.replace(self._entries[location].value, names=names)
             else:
-                repository = KnownRepository(location, *actual, names, accepted=accept or self.is_accepted(location))
+                accepted = accept or self.is_accepted(location)
+                repository = KnownRepository(location, *actual, names, accepted, self._client.cluster_id or "")
             await self._write_entry(repository)
 
         async with self._lock:

@@ -22,7 +22,7 @@ from quiesce.errors import (
     SeveralClusters,
     UnknownSnapshot,
 )
-from quiesce.v1.jobs_pb2 import Job
+from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED, Job
 from quiesce_coordinator.cluster_state.change_log import fetch_change_log, has_diverged
 from quiesce_coordinator.cluster_state.document_classes import JsonDocumentClass
 from quiesce_coordinator.cluster_state.documents import (
@@ -339,7 +339,7 @@ class LineageChecker:
         """
         if not selector:
             raise InvalidRequest(detail="the other cluster's id is required; run `quiesce snapshots` to list the ids")
-        manifests = await _read_manifests(repository)
+        manifests = await read_manifests(repository)
         lineage = await self.fetch_lineage()
         others = [
             manifest
@@ -388,11 +388,16 @@ class LineageChecker:
         """Return the id, the name and the ancestors of the cluster."""
         return Lineage.from_member_list((await self._client.admin.members()).proto)
 
+    async def has_backed_up_to(self, location: str) -> bool:
+        """Return whether the cluster's job history contains a successful backup to a repository."""
+        jobs = (entry.value for entry in await self._jobs.load_all())
+        return any(job.repository == location and job.state == JOB_STATE_SUCCEEDED for job in jobs)
+
     async def _find_repository_conflicts(
         self, repository: RepositoryHandle, on_progress: Callable[[], None] = lambda: None
     ) -> tuple[Lineage, list[Manifest]]:
         # Read the repository before the log, so that a current log includes the job and position of every snapshot.
-        manifests = await _read_manifests(repository, on_progress)
+        manifests = await read_manifests(repository, on_progress)
         lineage = await self.fetch_lineage()
         decisions = await self._update_decisions(lambda stored: inherit_decisions(stored, manifests, lineage))
         own_manifests = [manifest for manifest in manifests if manifest.cluster_id == lineage.cluster_id]
@@ -429,8 +434,8 @@ class LineageChecker:
         return after
 
 
-async def _read_manifests(
+async def read_manifests(
     repository: RepositoryHandle, on_progress: Callable[[], None] = lambda: None
 ) -> list[Manifest]:
-    # Skip damaged manifests. Their cluster is unknown, and backups must continue because they repair the repository.
+    """Return the readable manifests. A damaged one must not stop backups, because they repair the repository."""
     return await repository.run(lambda opened: opened.list_snapshots(lambda _: None), on_progress=on_progress)

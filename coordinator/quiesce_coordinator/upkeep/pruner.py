@@ -354,7 +354,10 @@ class Pruner:
                 with postpone_on_error():
                     await self._context.repositories.known.load()
                     self._check_is_leader()
-                await self._collect(self._context.repositories.get(location), self.grace_ms, dry_run=False)
+                with postpone_on_error(unless=(RepositoryUnusable,)):
+                    is_reserved = await self._context.trial_guard.is_reserved(location)
+                if not is_reserved:
+                    await self._collect(self._context.repositories.get(location), self.grace_ms, dry_run=False)
 
     async def plan_retention(self, policy_name: str, *, after_next_run: bool = False) -> list[RetentionDecision]:
         """Preview a policy's retention decisions in all its repositories. Raises UnknownPolicy.
@@ -455,9 +458,13 @@ class Pruner:
         Raises:
             CoordinatorNotLeader: this coordinator has lost the leadership.
             ObjectsNotDeleted: a repository refused to delete some snapshots or change files. The rest were deleted.
+            RepositoryOfOriginal: the cluster was restored, and may be only a trial.
             UnknownPolicy: no policy has this name.
         """
         policy = (await self._policies.find_policy(policy_name)).value
+        if policy.is_paused_since_restore:
+            for name in policy.retention_repositories:
+                await self._context.trial_guard.refuse_reserved(name)
         now_ms = await self._read_retention_clock_ms()
         result = ApplyRetentionResponse()
         pruned_names = []
@@ -558,6 +565,7 @@ class Pruner:
         try:
             with share_validation():
                 if not dry_run:
+                    await self._context.trial_guard.refuse_reserved(name)
                     await self._context.repositories.known.load()
                 return await self._collect(repository, self.grace_ms if grace_ms is None else grace_ms, dry_run=dry_run)
         finally:

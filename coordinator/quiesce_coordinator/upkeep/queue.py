@@ -29,6 +29,7 @@ from quiesce_coordinator.repositories.lineage import LineageChecker, LineageDeci
 from quiesce_coordinator.scheduling.policies import BackupPolicy
 from quiesce_coordinator.scheduling.store import PolicyStore
 from quiesce_coordinator.scheduling.timetable import RunRetry
+from quiesce_coordinator.scheduling.trial_guard import TrialGuard
 from quiesce_coordinator.upkeep.results import UPKEEP_RESULTS, UpkeepResults, WorkKey, WorkKind, WorkResult
 from quiesce_core.base.event_log import warn_on_error
 from quiesce_core.base.waiting import run_periodically
@@ -55,6 +56,11 @@ class UpkeepContext(NamedTuple):
     lineage_checker: LineageChecker
     clock: Callable[[], int]
     incidents: IncidentLog
+
+    @property
+    def trial_guard(self) -> TrialGuard:
+        """Tells in which repositories a restored cluster must not change any backups."""
+        return TrialGuard(self.policies, self.repositories, self.lineage_checker)
 
 
 class WorkItem(NamedTuple):

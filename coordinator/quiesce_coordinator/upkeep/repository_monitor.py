@@ -62,7 +62,7 @@ from quiesce_core.base.unknown_fields.codec import TolerantCodec
 from quiesce_core.base.unknown_fields.shapes import keyed_by
 from quiesce_core.repository import Repository, markers
 from quiesce_core.repository.archive.archive_format import GROUP_FILES, ChangeFileHeader
-from quiesce_core.repository.archive.lineage_rule import LineageRule, TimelineEnd
+from quiesce_core.repository.archive.lineage_rule import MAX_TRIAL_DETECTION_S, LineageRule, TimelineEnd
 from quiesce_core.repository.archive.window import RecoveryWindow, Timeline, compute_window
 from quiesce_core.repository.maintenance.copying import heal_copy
 from quiesce_core.repository.maintenance.damage import scrub_repository
@@ -74,7 +74,7 @@ log = structlog.get_logger("check")
 
 # Checking a long archive costs more, so the interval is ten seconds per group of change files, within these bounds.
 CHECK_INTERVAL_S = 600.0
-MAX_CHECK_INTERVAL_S = 1_800.0
+MAX_CHECK_INTERVAL_S = MAX_TRIAL_DETECTION_S / 2
 _PAUSE_PER_GROUP_S = 10.0
 _RETRY_S = 30.0
 # Checks triggered by status requests may take at most this fraction of the time, however often operators ask.
@@ -340,11 +340,10 @@ class RepositoryMonitor:
             inventory = self._build_inventory(watch, entry, copied_ids, window, policies, history)
 
             # A trial cluster descends from this cluster without having replaced it. Write a marker to show that this
-            # cluster kept running, unless it was itself restored and has not resumed any of these policies.
+            # cluster kept running.
             rule = LineageRule(window)
-            if not all(policy.is_paused_since_restore for policy in policies):
-                with warn_on_error("could not record a trial cluster in the repository", QuiesceError):
-                    rule.record_trials(history.lineage.cluster_id)
+            with warn_on_error("could not record a trial cluster in the repository", QuiesceError):
+                rule.record_trials(history.lineage.cluster_id)
             if continuous_policy is None:
                 return window, inventory, None
             return window, inventory, _build_requirement(watch.location, rule, continuous_policy, history)

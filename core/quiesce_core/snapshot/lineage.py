@@ -105,6 +105,18 @@ class Lineage:
             takeovers.append(ancestor.takeover)
         return takeovers
 
+    def list_originals(self) -> tuple[str, ...]:
+        """Return the ids of the ancestors that may still be running, because only a restore separates them from it.
+
+        A promotion replaces all earlier clusters. A salvage replaces one, so a salvaged trial remains a trial.
+        """
+        for number, ancestor in enumerate(self.ancestors, 1):
+            if ancestor.takeover is not None:
+                break
+            if not ancestor.is_salvaged:
+                return self.cluster_ids[number:]
+        return ()
+
     def descends_from(self, cluster_id: str) -> bool:
         """Return whether a cluster is an ancestor of this one."""
         return any(ancestor.cluster_id == cluster_id for ancestor in self.ancestors)

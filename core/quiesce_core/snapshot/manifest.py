@@ -124,6 +124,11 @@ class Ancestor(msgspec.Struct, frozen=True):
     # Set if the descendant was its standby and was promoted, except in a rehearsal.
     takeover: Takeover | None = None
 
+    @property
+    def is_salvaged(self) -> bool:
+        """Whether the descendant was made from one of its nodes. Only a restore or a standby sets `end_index`."""
+        return not self.end_index
+
 
 class DatabaseSummary(msgspec.Struct, frozen=True):
     """A database in the snapshot. `bytes_raw` is the size of its segments before compression."""

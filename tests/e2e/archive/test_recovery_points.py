@@ -148,4 +148,6 @@ def test_loss_of_all_machines_under_load_costs_only_seconds(site: Production) ->
     old_end = site.try_run("snapshots", "diff", "--at", result["point"]["position"], "--database", DATABASE)
     assert "1 added, 0 removed, 0 changed" in old_end.output
     options = ("--repository", site.repository, "--data", "again", "--nodes", "1", "--output", "json")
+    # The new cluster started so soon after the old one's last change file that it could be a trial.
+    options += ("--source-cluster", site.read_status()["cluster_id"])
     assert f"{result['records'] + 1}" in site.run("restore", "--at", "end", *options, QUIESCE_KEY_FILE=str(site.kit))

@@ -7,6 +7,7 @@ import contextlib
 import json
 import os
 import re
+import shlex
 import shutil
 import signal
 import time
@@ -179,6 +180,28 @@ def test_trial_restore_is_named_and_never_chosen_silently(tmp_path: Path) -> Non
         shop.read_tags("--at", "end", "--repository", shop.address, "--source-cluster", f"id:{status['cluster_id']}")
         == "ab"
     )
+
+
+@pytest.mark.promise("P17", fault="production is lost during a trial restore")
+@pytest.mark.long
+def test_backup_of_a_trial_never_replaces_production(tmp_path: Path) -> None:
+    with open_shop(tmp_path / "production") as shop:
+        shop.insert("a")
+        with Cluster(
+            tmp_path / "trial", size=1, await_restore=True, coordinator_options={"repository": shop.address}
+        ) as cluster:
+            (trial := Shop(cluster)).run("restore", "--at", "end", "--member", f"1={cluster.members[1]}")
+            trial.wait_for_status(lambda status: status["archive"] and status["archive"]["earlier"])
+            trial.run("console", "--database", "shop", "-c", "DELETE FROM Row", "--yes")
+            shop.cluster.kill()
+            refused(trial.try_run("backup"), errors.RepositoryOfOriginal, "--replaces-original")
+            assert "1 record," in shop.restore("--at", "end").output
+            trial.run("backup", "--replaces-original")
+    for source in (["latest"], ["--at", "end"]):
+        refused(answer := shop.restore(*source), errors.SeveralClusters)
+    production_command, trial_command = re.findall(r"`quiesce (restore [^`]+)`", answer.error)
+    assert "1 record," in shop.run(*shlex.split(production_command))
+    assert "0 records," in shop.run(*shlex.split(trial_command))
 
 
 @pytest.mark.long

@@ -1024,7 +1024,7 @@ def back_up_trial_restore(site: Production) -> Case:
         trial.deploy(NAME)
         trial.run("restore", site.back_up(), QUIESCE_KEY_FILE=str(site.kit))
         trial.wait_for_coordinator()
-        trial.run("backup")
+        trial.run("backup", "--replaces-original")
         trial_id = trial.read_status()["cluster_id"]
     finally:
         trial.kill()

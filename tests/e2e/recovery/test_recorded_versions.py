@@ -29,7 +29,7 @@ def check_policy_and_new_backup(cluster: Cluster) -> None:
     old_id = open_repository(cluster.repository).list_snapshots()[0].snapshot_id
     assert "Drained" in quiesce("snapshots", "show", old_id, coordinator).output
     with cluster.backups() as backups:
-        snapshot_id = backups.create().wait().snapshot_id
+        snapshot_id = backups.create(replaces_original=True).wait().snapshot_id
     answer = quiesce("repository", "check", "--snapshot", snapshot_id, coordinator)
     assert answer.code == 0, answer.error
     manifest = open_repository(cluster.repository).read_manifest(snapshot_id)

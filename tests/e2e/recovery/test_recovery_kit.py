@@ -72,6 +72,6 @@ def test_kit_stays_current_and_restores_nodes_without_key_objects(
         new.wait_until_serving()
         with new.client() as client:
             assert len(list(client.database("shop").scan())) == 1
-        assert run(["backup"]) != 0
+        assert run(["backup", "--replaces-original"]) != 0
         run_ok(f"repository repair {new.repository}")
-        run_ok("backup")
+        run_ok("backup --replaces-original")

@@ -137,7 +137,7 @@ def test_restore_source_is_ambiguous_after_trial_restore_of_idle_cluster(tmp_pat
             resume_backups(trial)
             ids = read_id(production), read_id(trial)
         unseen = production.restore("--at", "end", "--dry-run")
-        assert ids[0] in unseen.output + unseen.error
+        assert unseen.failure is SeveralClusters, unseen
         markers = PromotionMarkers(open_repository(production.address), ids[0])
 
         def has_noticed_trial() -> bool:

@@ -272,7 +272,7 @@ def test_restored_primary_makes_its_standby_obsolete(primary: Cluster, standby: 
     ):
         Shop(restored).run("restore", "--at", "end", f"--member=1={restored.addresses}")
         restored.wait_until_serving()
-        Shop(restored).run("backup")
+        Shop(restored).run("backup", "--replaces-original")
     wait_for_condition(standby, Kind.STANDBY_STOPPED, "its primary was restored")
     promote = ("standby", "promote", "--force", "--yes")
     assert "This standby is obsolete" in read_refusal(standby, *promote)

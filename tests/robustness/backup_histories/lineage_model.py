@@ -63,5 +63,4 @@ class LineageModel:
         for original, trial in self.world.trials:
             if trial.id in cluster.lineage.cluster_ids and self.site.has_manifest(original) and not self.site.damaged:
                 assert trial.id not in self.world.seen_trials[self.site.location], "production has seen this trial"
-                is_warned = any(original.id in warning for warning in point.warnings)
-                assert is_warned or not target.ListFields() or self.world.excursions, "a trial is chosen silently"
+                assert not target.ListFields() or self.world.excursions, "a trial is chosen"

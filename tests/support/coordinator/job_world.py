@@ -262,7 +262,11 @@ class Coordinator:
         self.step = ""
         seam: Any = self
         self.manager = JobManager(
-            [BackupHandler(seam, seam, seam, seam, seam, TIMEOUTS)], seam, AdmissionController(""), self.load, ""
+            [BackupHandler(seam, seam, seam, seam, seam, self.load, TIMEOUTS)],
+            seam,
+            AdmissionController(""),
+            self.load,
+            "",
         )
         self.task = asyncio.create_task(self._lead(start_delay_s))
 

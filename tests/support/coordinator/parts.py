@@ -24,6 +24,7 @@ from quiesce_coordinator.repositories.access import Repositories, RepositoryHand
 from quiesce_coordinator.repositories.lineage import LineageChecker
 from quiesce_coordinator.scheduling.scheduler import find_job_policy
 from quiesce_coordinator.scheduling.store import PolicyStore
+from quiesce_coordinator.scheduling.trial_guard import TrialGuard
 from quiesce_coordinator.scheduling.watch import PolicyWatch
 from quiesce_coordinator.upkeep.pruner import Pruner
 from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkQueue
@@ -165,6 +166,7 @@ class LeadingJobs:
             self.snapshots,
             make_lineage_checker(cluster),
             partial(find_job_policy, PolicyStore(client)),
+            TrialGuard(PolicyStore(client), self.snapshots, make_lineage_checker(cluster)).refuse_reserved,
             timeouts,
         )
         self.jobs = JobManager(

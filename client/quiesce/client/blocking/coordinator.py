@@ -292,6 +292,8 @@ class Backups(base.Blocking[AsyncBackups]):
                 can spare it).
             create_repository: recreate a missing repository even if it previously held snapshots of this cluster.
             full: read and upload all records, without reusing objects from other snapshots.
+            replaces_original: confirm that this restored cluster replaces the original one, and may back up into its
+                repository. Without it, the first such backup raises RepositoryOfOriginal.
 
         Returns:
             A handle to the job. Its `wait` returns the finished job, with `state` and `snapshot_id`.

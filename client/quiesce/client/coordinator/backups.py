@@ -40,6 +40,7 @@ class BackupRequest(BackupOptions, total=False):
     cluster_id: Annotated[str | None, "cluster_id"]
     create_repository: Annotated[bool, "create_repository"]
     full: Annotated[bool, "full"]
+    replaces_original: Annotated[bool, "replaces_original"]
 
 
 def list_field_paths(keywords: type) -> dict[str, str]:
@@ -83,6 +84,8 @@ class AsyncBackups(AsyncJobClient):
                 can spare it).
             create_repository: recreate a missing repository even if it previously held snapshots of this cluster.
             full: read and upload all records, without reusing objects from other snapshots.
+            replaces_original: confirm that this restored cluster replaces the original one, and may back up into its
+                repository. Without it, the first such backup raises RepositoryOfOriginal.
 
         Returns:
             A handle to the job. Its `wait` returns the finished job, with `state` and `snapshot_id`.

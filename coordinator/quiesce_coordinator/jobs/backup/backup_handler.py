@@ -57,7 +57,7 @@ def build_backup_job(request: CreateBackupRequest, user: str = "", trigger: Trig
 
 
 class BackupHandler(JobHandler):
-    """The job handler for backups."""
+    """The job handler for backups. `refuse_reserved` raises an error for a repository of the original cluster."""
 
     def __init__(
         self,
@@ -66,10 +66,12 @@ class BackupHandler(JobHandler):
         repositories: Repositories,
         lineage_checker: LineageChecker,
         find_policy: Callable[[str], Awaitable[JobPolicy]],
+        refuse_reserved: Callable[[str], Awaitable[None]],
         timeouts: JobTimeouts,
     ) -> None:
         self.store = store
         self._find_policy = find_policy
+        self._refuse_reserved = refuse_reserved
         self._queue = BackupQueue()
         # The latest probe of each repository, by address. All jobs that arrive while it runs share it.
         self._probes: dict[str, asyncio.Task[RepositoryUnusable | None]] = {}
@@ -89,7 +91,7 @@ class BackupHandler(JobHandler):
         Raises:
             InvalidRequest, UnknownPolicy, UnknownRepository, UnknownDatabase, WrongCluster, ReadOnlyCluster: the
                 request is rejected.
-            QuiesceError: the policy has not been resumed since the cluster was restored.
+            PolicyNotResumed, RepositoryOfOriginal: the cluster was restored, and may be only a trial.
         """
         request = job.backup.request
         repositories = self._context.repositories
@@ -104,6 +106,9 @@ class BackupHandler(JobHandler):
                 raise PolicyNotResumed(policy=request.policy)
             apply_policy(request, policy.spec, repositories)
         await validate_request(request, self._client, repositories)
+        # A policy that gets here was resumed or created by an operator, which has the same effect as a confirmation.
+        if policy is None and not request.replaces_original:
+            await self._refuse_reserved(request.repository)
 
         await repositories.known.load()
         request.lease_ms = request.lease_ms or self._context.timeouts.lease_ms

@@ -36,6 +36,8 @@ from quiesce_core.snapshot.manifest import Ancestor, Manifest, Takeover
 
 # If the last file of an archive is older than this, no archiver is running.
 MAX_IDLE_S = IDLE_FILE_INTERVAL_S + 5
+# A running cluster records a trial within this time. It is twice the longest interval between repository checks.
+MAX_TRIAL_DETECTION_S = 3_600
 
 
 class TimelineEnd(NamedTuple):
@@ -323,25 +325,43 @@ class LineageRule:
         if self._get_succession(cluster_id).invalid_markers:
             raise self.build_choice_error(self.window.list_timelines(cluster_id))
 
-    # --- messages
+    def refuse_possible_trial(self, cluster_id: str, selector: str) -> None:
+        """Raise SeveralClusters if a cluster was restored from one that may have been idle rather than lost.
 
-    def describe_idle_ancestors(self, snapshot: Manifest) -> Iterator[str]:
-        """Yield a warning for each ancestor that may have been merely idle, not lost, when it was restored."""
+        The question does not arise if `selector` is an id, or if an operator has handed over the original's snapshots.
+        """
+        if is_cluster_selected_by_id(self.window.manifests, selector):
+            return
+        snapshot = next(manifest for manifest in reversed(self.window.manifests) if manifest.cluster_id == cluster_id)
         lineage = Lineage.from_manifest(snapshot)
+        originals = []
         for number, ancestor in enumerate(lineage.ancestors, 1):
-            was_restored = ancestor.end_index and not self._get_succession(ancestor.cluster_id).takeovers
-            if not was_restored or ancestor.cluster_id in snapshot.unrelated_clusters:
+            was_promoted = bool(self._get_succession(ancestor.cluster_id).takeovers)
+            if ancestor.is_salvaged or was_promoted or ancestor.cluster_id in snapshot.unrelated_clusters:
                 continue
-            began_ms = self._find_first_time_ms(lineage.cluster_ids[:number])
             for timeline in self.window.list_timelines(ancestor.cluster_id)[:1]:
-                spans = timeline.coverage.spans
                 is_namesake = any(other.cluster_name == lineage.name for other in timeline.snapshots)
-                if is_namesake and spans and began_ms < spans[-1].until_ms + MAX_IDLE_S * 1000:
-                    yield (
-                        f"this is the history of cluster {lineage.cluster_id}, which was restored from cluster "
-                        f"{ancestor.cluster_id} while that cluster may still have been running. If that restore was "
-                        f"only a test, use {format_selector(build_id_selector(ancestor.cluster_id))}"
-                    )
+                if is_namesake and self._may_have_outlived_restore(timeline, lineage.cluster_ids[:number]):
+                    originals.append(timeline)
+        if originals:
+            raise self.build_choice_error([*originals, self.window.get_timeline(snapshot.timeline_id)])
+
+    def _may_have_outlived_restore(self, timeline: Timeline, descendant_ids: Sequence[str]) -> bool:
+        """Return whether a timeline's cluster may have been running when its descendants began to back up."""
+        began_ms = self._find_first_time_ms(descendant_ids)
+        archived_ms = timeline.coverage.spans[-1].until_ms if timeline.coverage.spans else 0
+        if began_ms < archived_ms + MAX_IDLE_S * 1000:
+            return True
+        was_archiving = archived_ms + MAX_IDLE_S * 1000 > timeline.snapshots[-1].log_position.time_ms
+        if was_archiving:
+            return False
+        # Without an archive, a running cluster is silent between its snapshots. Only the absence of its trial marker
+        # shows that it was lost, once the descendants have backed up for long enough.
+        descendants = self.window.list_timelines(*descendant_ids)
+        ended_ms = max((time_ms for other in descendants for time_ms in other.list_times_ms()), default=0)
+        return ended_ms < began_ms + MAX_TRIAL_DETECTION_S * 1000
+
+    # --- messages
 
     def build_choice_error(
         self, timelines: Sequence[Timeline], base_ids: dict[Timeline, str] | None = None

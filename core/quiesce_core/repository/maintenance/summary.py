@@ -20,11 +20,12 @@ from quiesce_core.repository.archive.window import compute_window
 from quiesce_core.repository.maintenance.archive_upkeep import list_archive_objects
 from quiesce_core.repository.removal import read_pin_reasons
 from quiesce_core.repository.repository import Repository
+from quiesce_core.repository.snapshots.names import find_snapshot_id
 from quiesce_core.repository.snapshots.targets import check_is_snapshot, find_point
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.snapshot.containers import MalformedObject, seal_json, unseal_json_as
-from quiesce_core.snapshot.manifest import Manifest, Time
+from quiesce_core.snapshot.manifest import LATEST, Manifest, Time
 
 GROWTH_DAYS = 30
 
@@ -188,6 +189,9 @@ def read_snapshot_details(
     with_window: bool,
 ) -> snapshots_pb2.SnapshotDetails:
     """Build the response to a `GetSnapshotRequest` with these fields. Raises the same errors as `find_point`."""
+    if at is None and snapshot_id == LATEST:
+        # A description names its cluster and selects no data, so it need not rule out a trial.
+        snapshot_id = find_snapshot_id(repository, LATEST, source_cluster)
     manifest, point = find_point(repository, snapshot_id, source_cluster, at)
     if at is None:
         check_is_snapshot(snapshot_id, point)

@@ -92,7 +92,10 @@ def find_point(
     if target is None:
         named = resolve_name(repository, snapshot_id, source_cluster, lineage, is_visible=is_visible)
         if isinstance(named, NamedSnapshot):
-            return read_cluster_manifest(repository, named.snapshot_id, source_cluster), None
+            snapshot = read_cluster_manifest(repository, named.snapshot_id, source_cluster)
+            if snapshot_id == LATEST and snapshot.ancestors and (source_cluster or lineage is None):
+                LineageRule(compute_window(repository)).refuse_possible_trial(snapshot.cluster_id, source_cluster)
+            return snapshot, None
         point = _resolve_restore_point(named, database)
         return repository.read_manifest(point.snapshot_id), point
     if snapshot_id != LATEST:
@@ -260,13 +263,12 @@ def _check_ancestor_overlap(
     and that is outside its own recovery window, `point` may resolve to A's later writes, which B never had. This
     function rejects such a time target.
 
-    `lineage` is the calling cluster followed by its ancestors (B, A). Without it, this only adds warnings to `point`.
+    `lineage` is the calling cluster followed by its ancestors (B, A). Without it, a possible trial is refused.
     """
     manifests = rule.window.manifests
     snapshot = next(manifest for manifest in reversed(manifests) if manifest.cluster_id == point.cluster_id)
     if lineage is None:
-        if not is_cluster_selected_by_id(manifests, source_cluster):
-            point.warnings.extend(rule.describe_idle_ancestors(snapshot))
+        rule.refuse_possible_trial(point.cluster_id, source_cluster)
         return
 
     lineage_index = lineage.cluster_ids.index(point.cluster_id)

@@ -4,14 +4,11 @@ from collections.abc import AsyncIterator
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import pytest
 
 from quiesce import errors
 from quiesce.client import AsyncCoordinator
-from quiesce.rpc.conversion import to_model
-from quiesce.v1.node_pb2 import ClusterAncestor
 from quiesce_coordinator.scheduling.policies import BackupPolicy
 from quiesce_core.repository import open_repository
 from tests.support.cluster.backups import BackupCluster
@@ -97,30 +94,6 @@ async def test_only_one_policy_is_continuous_but_apply_can_move_the_setting(runn
         await client.policies.apply([continuous_b])
     await client.policies.apply([continuous_b, {"name": "a", "every": DAY}], confirm=True)
     assert [policy.name for policy in await client.policies.list() if policy.continuous] == ["b"]
-
-
-async def test_restored_cluster_gets_new_policies_paused_until_their_repository_is_resumed(
-    running: Running, cluster: BackupCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    _, client = running
-    # Like a restored cluster, this one now knows the default repository, and has an ancestor.
-    await (await client.backups.create()).wait()
-    members = (await cluster.async_client.admin.members()).proto
-    members.ancestors.append(ClusterAncestor(cluster_id="production"))
-    monkeypatch.setattr(cluster.async_client.admin, "members", mock.AsyncMock(return_value=to_model(members)))
-
-    async def is_created_paused(name: str, repository: str) -> bool:
-        [change] = await client.policies.apply([{"name": name, "every": DAY, "repository": repository}])
-        return change.proto.policy.paused
-
-    assert await is_created_paused("a", "default")
-    with pytest.raises(errors.PolicyNotResumed):
-        await client.backups.create(policy="a")
-    assert await is_created_paused("b", "offsite")
-    await client.policies.update("b", paused=False)
-    assert await is_created_paused("c", "default"), "a trial's own repository must not release production's"
-    await client.policies.update("a", paused=False)
-    assert not await is_created_paused("d", "default")
 
 
 @pytest.mark.parametrize(

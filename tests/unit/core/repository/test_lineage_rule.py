@@ -15,7 +15,7 @@ from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.promotions import PromotionMarker, PromotionMarkers
 from quiesce_core.repository.snapshots.names import find_snapshot
-from quiesce_core.repository.snapshots.targets import resolve_target
+from quiesce_core.repository.snapshots.targets import find_point, resolve_target
 from quiesce_core.snapshot.containers import seal_json
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import Ancestor, Takeover
@@ -137,3 +137,42 @@ def test_latest_is_refused_until_the_successor_has_a_snapshot(repository: Reposi
     with pytest.raises(SeveralClusters, match="replaced by new"):
         find_snapshot(repository, "latest")
     assert find_snapshot(repository, "latest", "old").snapshot_id == "old-1"
+
+
+def add_restored_cluster(repository: Repository, *seconds: int, **fields: Any) -> None:
+    """Add snapshots of a cluster that was restored from all that the repository has of `old`."""
+    ancestors = [Ancestor("old", 10, end_index=10)]
+    for second in seconds:
+        publish_empty_snapshot(repository, "new", second, cluster_name="shop", ancestors=ancestors, **fields)
+
+
+def check_restore_is_refused(repository: Repository) -> None:
+    for target in (END, None):
+        for selector in ("", "shop"):
+            with pytest.raises(SeveralClusters, match=r"source_cluster=.old.*source_cluster=.new"):
+                find_point(repository, "latest", selector, target)
+        for cluster_id in ("old", "new"):
+            assert find_point(repository, "latest", cluster_id, target)[0].cluster_id == cluster_id
+
+
+def test_restore_refuses_a_cluster_whose_original_may_have_been_idle(repository: Repository) -> None:
+    add_restored_cluster(repository, 100, 10_000)
+    check_restore_is_refused(repository)
+    assert choose(repository, EARLY) == "old"
+
+
+@pytest.mark.parametrize(("second", "fields"), [(200, {}), (100, {"unrelated_clusters": ["old"]})])
+def test_restore_follows_a_cluster_whose_original_was_silent_or_handed_over(
+    repository: Repository, second: int, fields: dict[str, Any]
+) -> None:
+    add_restored_cluster(repository, second, **fields)
+    assert choose(repository, END) == find_point(repository, "latest", "", None)[0].cluster_id == "new"
+
+
+def test_original_without_an_archive_is_a_candidate_until_it_would_have_recorded_a_trial(tmp_path: Path) -> None:
+    repository = open_repository(tmp_path, create=True)
+    publish_empty_snapshot(repository, "old", 10, cluster_name="shop")
+    add_restored_cluster(repository, 5_000, 8_000)
+    check_restore_is_refused(repository)
+    add_restored_cluster(repository, 9_000)
+    assert choose(repository, END) == "new"

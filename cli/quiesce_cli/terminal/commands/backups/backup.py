@@ -123,6 +123,13 @@ class _BackupCommand(MutatingCommand):
     "works for unencrypted repositories.",
 )
 @click.option(
+    "--replaces-original",
+    cls=AdvancedOption,
+    is_flag=True,
+    help="Confirm that this restored cluster replaces the original one, and may back up into its repository. Needed "
+    "only once, so do not put it into a script.",
+)
+@click.option(
     "--request-id",
     metavar="ID",
     help="Idempotency key. With an id that was used before, follow that backup instead of starting another.",
