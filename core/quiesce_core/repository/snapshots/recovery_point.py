@@ -592,7 +592,7 @@ class _ChangedDatabase(SnapshotDatabase):
         definition = next(index for index in self.definition.indexes if index.id == index_id)
         clusters = set(Schema(self.definition).list_cluster_ids(definition.class_name))
         for owners in chain(super().read_key_owners(index_id), self._changed.read_key_owners(index_id)):
-            # A schema change can remove a record cluster from the index without logging the affected keys.
+            # Up to 0.7.0 and below level 6, a record cluster can leave the index without a log of the affected keys.
             rids = {rid for _, rid in owners if rid and rid[0] in clusters}
             doubtful = {rid for rid in rids if rid[0] in self._changed.dropped_clusters}
             rids -= {rid for rid in doubtful if not self.get_records([rid])}
