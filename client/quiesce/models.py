@@ -377,6 +377,28 @@ class CreateBackupRequest(Model[backup_job_pb2.CreateBackupRequest], message=bac
     request_id: str
 
 
+class DataOrigin(Model[recovery_target_pb2.DataOrigin], message=recovery_target_pb2.DataOrigin):
+    """Where the data of a result comes from. Every result that was read from a backup has one.
+
+    Attributes:
+        repository: ``str``. The name of the repository on the coordinator. If a command opened it directly, or read a
+            snapshot file, this is its address or path.
+        cluster_name: ``str``. The cluster that wrote the data.
+        cluster_id: ``str``.
+        snapshot_id: ``str``.
+        position: ``str | None``. The last archived change that is applied to the snapshot. Unset if only the snapshot
+            was requested.
+        time: ``datetime | None``. A time at which that cluster had this data.
+    """
+
+    repository: str
+    cluster_name: str
+    cluster_id: str
+    snapshot_id: str
+    position: str | None
+    time: datetime | None
+
+
 class DatabaseGrant(Model[users_pb2.DatabaseGrant], message=users_pb2.DatabaseGrant):
     """A user's access to one database and its backups. A later database with the same name is not included.
 
@@ -479,6 +501,7 @@ class DrillReport(Model[drill_job_pb2.DrillReport], message=drill_job_pb2.DrillR
             reproduced the tested snapshot.
         restored_end: ``ResolvedTarget | None``. With continuous backup, the end of the archive, which the drill also
             restored.
+        origin: ``DataOrigin | None``. The backup that is tested. Unset until the step `choose` has finished.
     """
 
     assertions: list[Assertion]
@@ -491,6 +514,7 @@ class DrillReport(Model[drill_job_pb2.DrillReport], message=drill_job_pb2.DrillR
     dangling_links: int
     proven_from_snapshot_id: str
     restored_end: ResolvedTarget | None
+    origin: DataOrigin | None
 
 
 class FieldChange(Model[history_pb2.FieldChange], message=history_pb2.FieldChange):
@@ -1425,6 +1449,9 @@ class RecoverRequest(Model[recovery_job_pb2.RecoverRequest], message=recovery_jo
         at: ``RecoveryTarget | None``. Recover to this point in time, instead of to the time of the snapshot.
         point: ``ResolvedTarget | None``. The recovery point that `at` resolves to. The coordinator sets it once per
             job. Ignored in requests.
+        protects_later_writes: ``bool``. `snapshot_id` stands for `latest`, so fail with LATEST_LOSES_WRITES instead of
+            losing later writes. The coordinator sets this when it resolves `latest`. To run exactly what a dry run has
+            shown, repeat it with that snapshot's id.
     """
 
     repository: str
@@ -1446,6 +1473,7 @@ class RecoverRequest(Model[recovery_job_pb2.RecoverRequest], message=recovery_jo
     change_limit: int
     at: RecoveryTarget | None
     point: ResolvedTarget | None
+    protects_later_writes: bool
 
 
 class Recovery(Model[recovery_job_pb2.Recovery], message=recovery_job_pb2.Recovery):
@@ -1467,6 +1495,8 @@ class Recovery(Model[recovery_job_pb2.Recovery], message=recovery_job_pb2.Recove
             in the backup. Unset if the requester may use any database with that name.
         source_database_id: ``int``. The `Database.id` of the database in the backup. 0 if the backup is not open yet,
             or belongs to another cluster.
+        origin: ``DataOrigin | None``. The backup that is read. For an undo, the state before its statements. Unset
+            until the backup is open.
     """
 
     request: RecoverRequest | None
@@ -1478,6 +1508,7 @@ class Recovery(Model[recovery_job_pb2.Recovery], message=recovery_job_pb2.Recove
     closes_security: bool
     grant: DatabaseGrant | None
     source_database_id: int
+    origin: DataOrigin | None
 
 
 class RecoveryProgress(Model[recovery_job_pb2.RecoveryProgress], message=recovery_job_pb2.RecoveryProgress):
@@ -1873,6 +1904,7 @@ class RestorePlan(Model[node_pb2.RestorePlan], message=node_pb2.RestorePlan):
         standby_promoted: ``bool``. Those nodes formed a standby, which has since been promoted.
         revoked_access: ``RevokedAccess | None``.
         point_manifest: ``str``. See RestoreProgress. Set only by PlanRestore.
+        origin: ``DataOrigin | None``.
     """
 
     with_users: bool
@@ -1886,6 +1918,7 @@ class RestorePlan(Model[node_pb2.RestorePlan], message=node_pb2.RestorePlan):
     standby_promoted: bool
     revoked_access: RevokedAccess | None
     point_manifest: str
+    origin: DataOrigin | None
 
 
 class RestorePoint(Model[recovery_target_pb2.RestorePoint], message=recovery_target_pb2.RestorePoint):

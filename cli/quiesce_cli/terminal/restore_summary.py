@@ -8,7 +8,7 @@ from quiesce.text import escape_to_single_line, format_amount, format_protection
 from quiesce.v1.node_pb2 import NodeStatus, RestorePlan, UserRevocation
 from quiesce.v1.snapshots_pb2 import RestoreSnapshotRequest
 from quiesce_cli.terminal.output import Output
-from quiesce_cli.terminal.source.point import print_point
+from quiesce_cli.terminal.source.point import print_origin
 from quiesce_coordinator.jobs.restore_texts import describe_partial_cluster
 from quiesce_core.snapshot.manifest import NO_DIGEST, DatabaseSummary, Manifest, UserTableSummary, decode_manifest
 from quiesce_core.snapshot.omissions import NEVER_INCLUDED, describe_omissions
@@ -26,7 +26,7 @@ def print_plan(output: Output, plan: RestorePlan, member_count: int) -> None:
         output.print_message(
             "Warning: this leaves out the changes archived after the snapshot. To include them, use `--at end`."
         )
-    print_point(output, plan.point if plan.HasField("point") else None)
+    print_origin(output, plan.origin, plan.point if plan.HasField("point") else None)
 
 
 def describe_cluster_after_failure(statuses: list[NodeStatus], member_count: int) -> str:
@@ -72,6 +72,7 @@ class RestoreSummary:
             # A dry run does not merge archived changes, so the resulting content id may be unknown.
             "content_id": None if self.manifest.content_id == NO_DIGEST else self.manifest.content_id,
             "point": self.point,
+            "origin": self.plan.origin,
             "protection": self.plan.protection,
             "dry_run": self.dry_run,
             "staging": self.plan.staging,

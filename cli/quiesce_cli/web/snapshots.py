@@ -27,6 +27,7 @@ from quiesce.sql.syntax import Select
 from quiesce.text import format_amount
 from quiesce.unicode import to_lower_case
 from quiesce.v1.snapshot_records_pb2 import ReadableSnapshot
+from quiesce_cli.json_forms import to_json_form
 from quiesce_cli.web.headlines import Headline, Urgency
 from quiesce_cli.web.requests import WebRequest
 from quiesce_cli.web.statements import StatementExecution, SubmittedStatement
@@ -35,6 +36,7 @@ from quiesce_core.recovery.diff import ClassCounts, DatabaseDiff, RecordDifferen
 from quiesce_core.schema.security import describe_withheld_classes
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import LATEST
+from quiesce_core.snapshot.origin import format_origin
 
 _SEPARATOR = "@"
 _TARGET_PREFIX = "at:"
@@ -120,6 +122,12 @@ async def list_readable_snapshots(records: AsyncSnapshotRecords) -> dict[str, An
     }
 
 
+def describe_origin(database: AsyncServedDatabase) -> dict[str, Any]:
+    """Return the JSON that states where the data comes from. The page shows its field `text`."""
+    origin = database.origin.proto
+    return {**to_json_form(origin), "text": format_origin(origin)}
+
+
 class SnapshotExecution(StatementExecution):
     """Executes one query against a snapshot instead of the live database. Runs in a worker thread."""
 
@@ -129,6 +137,7 @@ class SnapshotExecution(StatementExecution):
         super().__init__(request, thread, submitted, read_only=True)
         self._database = ServedDatabase(database, thread)
         self._view = PointView(self._database)
+        self.origin = describe_origin(database)
 
     def _execute_select(self, select: Select) -> Iterator[SqlRow]:
         return query_point_database(self._database, select)
@@ -198,7 +207,7 @@ async def compare_with_now(
         return description | {"method": method}
 
     try:
-        return await request.run_in_thread(compare)
+        return await request.run_in_thread(compare) | {"origin": describe_origin(database)}
     except DeadlineExceeded:
         text = f"The comparison timed out after {HTTP_STATEMENT_S} s. Run it in a shell instead."
         command = {"title": "Compare it", "text": path.format_command("snapshots diff")}

@@ -12,6 +12,7 @@ from http import HTTPStatus
 from typing import Any
 from urllib.parse import unquote_plus
 
+import msgspec
 from starlette.responses import Response
 
 from quiesce.client.sql.queries import execute_query
@@ -156,6 +157,8 @@ class StatementExecution:
         self._thread = thread
         self._submitted = submitted
         self._read_only = read_only
+        # Set if the statement reads a backup.
+        self.origin: dict[str, Any] | None = None
         self._started_s = time.monotonic()
         self._batches = 0
 
@@ -219,7 +222,8 @@ class StatementExecution:
 
     def _format_json_trailer(self) -> bytes:
         elapsed_ms = (time.monotonic() - self._started_s) * 1_000
-        return format_batch_count(self._batches) + b',"elapsedMs":%d}' % elapsed_ms
+        origin = b"" if self.origin is None else b',"origin":' + msgspec.json.encode(self.origin)
+        return format_batch_count(self._batches) + origin + b',"elapsedMs":%d}' % elapsed_ms
 
     def _read_records(self, rids: Iterable[RID], schema: Schema) -> dict[RID, RecordRow]:
         """Read the current version of the given records, skipping any that do not exist."""

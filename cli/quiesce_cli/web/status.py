@@ -33,7 +33,13 @@ from quiesce_cli.web.history import fetch_history
 from quiesce_cli.web.jobs import cancel_backup, fetch_jobs, start_backup
 from quiesce_cli.web.record_json import decode_submitted_json, graph_element_to_json
 from quiesce_cli.web.requests import JSON, WebRequest, build_json_response
-from quiesce_cli.web.snapshots import SnapshotExecution, SnapshotPath, compare_with_now, list_readable_snapshots
+from quiesce_cli.web.snapshots import (
+    SnapshotExecution,
+    SnapshotPath,
+    compare_with_now,
+    describe_origin,
+    list_readable_snapshots,
+)
 from quiesce_cli.web.statements import StatementExecution, SubmittedStatement
 from quiesce_cli.web.traffic import fetch_traffic
 from quiesce_coordinator.health.conditions import ConditionKind
@@ -201,7 +207,7 @@ class StatusPage:
             return _database_to_json(await session.client.raw.get_definition(name), session.user)
         opened = await self._open_snapshot(request, path)
         point = opened.point.proto if opened.point else None
-        return _database_to_json(opened.definition, session.user) | {"point": point}
+        return _database_to_json(opened.definition, session.user) | {"point": point, "origin": describe_origin(opened)}
 
     async def _run_query(self, request: WebRequest) -> Response:
         """Run a read-only statement, with a default limit of STATUS_ROWS rows."""
@@ -320,6 +326,7 @@ def _build_graph_json(execution: StatementExecution) -> dict[str, Any]:
         "vertices": [_vertex_to_json(vertex) for vertex in vertices[:STATUS_VERTICES]],
         "edges": [edge for edge in edge_objects if {str(edge.get("out")), str(edge.get("in"))} <= visible_rids],
         "hidden": len(vertices) - len(visible_rids),
+        "origin": execution.origin,
     }
 
 

@@ -39,6 +39,17 @@ class PartOfOtherDatabase(NotApplied, status=Status.FAILED_PRECONDITION):
     )
 
 
+class LatestLosesWrites(NotApplied, status=Status.FAILED_PRECONDITION):
+    """A recovery from `latest` would lose writes that continuous backup has. The field `statement` is a suggestion."""
+
+    template = (
+        "`latest` means snapshot {snapshot_id} of {time}, and recovering from it would lose later writes: {detail}. "
+        "Nothing was changed. To recover {state}, run `quiesce recover {later} {options}`. To recover the snapshot "
+        "without the later writes, run `quiesce recover {snapshot} {options}`. If another statement was the mistake, "
+        "find it with `quiesce history --database {database:shell}`."
+    )
+
+
 class RecordsConflict(NotApplied, status=Status.ABORTED):
     """The records to recover conflict with the current data."""
 

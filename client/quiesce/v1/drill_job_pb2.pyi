@@ -37,6 +37,7 @@ class DrillReport(_message.Message):
     DANGLING_LINKS_FIELD_NUMBER: _builtins.int
     PROVEN_FROM_SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
     RESTORED_END_FIELD_NUMBER: _builtins.int
+    ORIGIN_FIELD_NUMBER: _builtins.int
     content_id: _builtins.str
     records: _builtins.int
     bytes_raw: _builtins.int
@@ -60,6 +61,10 @@ class DrillReport(_message.Message):
     def restored_end(self) -> _recovery_target_pb2.ResolvedTarget:
         """With continuous backup, the end of the archive, which the drill also restored."""
 
+    @_builtins.property
+    def origin(self) -> _recovery_target_pb2.DataOrigin:
+        """The backup that is tested. Unset until the step `choose` has finished."""
+
     def __init__(
         self,
         *,
@@ -73,10 +78,11 @@ class DrillReport(_message.Message):
         dangling_links: _builtins.int = ...,
         proven_from_snapshot_id: _builtins.str = ...,
         restored_end: _recovery_target_pb2.ResolvedTarget | None = ...,
+        origin: _recovery_target_pb2.DataOrigin | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["restored_end", b"restored_end"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["origin", b"origin", "restored_end", b"restored_end"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["assertions", b"assertions", "bytes_raw", b"bytes_raw", "content_id", b"content_id", "dangling_links", b"dangling_links", "index_entries", b"index_entries", "links", b"links", "parts", b"parts", "proven_from_snapshot_id", b"proven_from_snapshot_id", "records", b"records", "restored_end", b"restored_end"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assertions", b"assertions", "bytes_raw", b"bytes_raw", "content_id", b"content_id", "dangling_links", b"dangling_links", "index_entries", b"index_entries", "links", b"links", "origin", b"origin", "parts", b"parts", "proven_from_snapshot_id", b"proven_from_snapshot_id", "records", b"records", "restored_end", b"restored_end"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

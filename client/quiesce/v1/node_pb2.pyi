@@ -1804,6 +1804,7 @@ class RestorePlan(_message.Message):
     STANDBY_PROMOTED_FIELD_NUMBER: _builtins.int
     REVOKED_ACCESS_FIELD_NUMBER: _builtins.int
     POINT_MANIFEST_FIELD_NUMBER: _builtins.int
+    ORIGIN_FIELD_NUMBER: _builtins.int
     with_users: _builtins.bool
     """Whether the users in the snapshot are restored."""
     staging: _builtins.bool
@@ -1830,6 +1831,8 @@ class RestorePlan(_message.Message):
 
     @_builtins.property
     def revoked_access(self) -> Global___RevokedAccess: ...
+    @_builtins.property
+    def origin(self) -> _recovery_target_pb2.DataOrigin: ...
     def __init__(
         self,
         *,
@@ -1844,10 +1847,11 @@ class RestorePlan(_message.Message):
         standby_promoted: _builtins.bool = ...,
         revoked_access: Global___RevokedAccess | None = ...,
         point_manifest: _builtins.bytes = ...,
+        origin: _recovery_target_pb2.DataOrigin | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["point", b"point", "protection", b"protection", "revoked_access", b"revoked_access"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["origin", b"origin", "point", b"point", "protection", b"protection", "revoked_access", b"revoked_access"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["finished_node_ids", b"finished_node_ids", "manifest", b"manifest", "omits_later_changes", b"omits_later_changes", "point", b"point", "point_manifest", b"point_manifest", "protection", b"protection", "revoked_access", b"revoked_access", "snapshot_id", b"snapshot_id", "staging", b"staging", "standby_promoted", b"standby_promoted", "with_users", b"with_users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["finished_node_ids", b"finished_node_ids", "manifest", b"manifest", "omits_later_changes", b"omits_later_changes", "origin", b"origin", "point", b"point", "point_manifest", b"point_manifest", "protection", b"protection", "revoked_access", b"revoked_access", "snapshot_id", b"snapshot_id", "staging", b"staging", "standby_promoted", b"standby_promoted", "with_users", b"with_users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -130,6 +130,7 @@ class RecoverRequest(_message.Message):
     CHANGE_LIMIT_FIELD_NUMBER: _builtins.int
     AT_FIELD_NUMBER: _builtins.int
     POINT_FIELD_NUMBER: _builtins.int
+    PROTECTS_LATER_WRITES_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     """A repository name from the coordinator's `repositories` setting, such as `default`. Paths and URLs that are not
     configured there are rejected. If empty, the main repository is used.
@@ -164,6 +165,10 @@ class RecoverRequest(_message.Message):
     """If set, a coordinator of any other cluster rejects the request with WRONG_CLUSTER."""
     change_limit: _builtins.int
     """The approximate maximum number of changes to report in the dry run of a partial recovery, or 0 for no limit."""
+    protects_later_writes: _builtins.bool
+    """`snapshot_id` stands for `latest`, so fail with LATEST_LOSES_WRITES instead of losing later writes. The coordinator
+    sets this when it resolves `latest`. To run exactly what a dry run has shown, repeat it with that snapshot's id.
+    """
     @_builtins.property
     def selection(self) -> Global___RecoverySelection:
         """The classes and records for a partial recovery. If unset, the whole database is recovered."""
@@ -204,10 +209,11 @@ class RecoverRequest(_message.Message):
         change_limit: _builtins.int = ...,
         at: _recovery_target_pb2.RecoveryTarget | None = ...,
         point: _recovery_target_pb2.ResolvedTarget | None = ...,
+        protects_later_writes: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "point", b"point", "selection", b"selection", "undo", b"undo"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_steps", b"allow_steps", "at", b"at", "change_limit", b"change_limit", "database", b"database", "dry_run", b"dry_run", "expected_cluster_id", b"expected_cluster_id", "force", b"force", "max_response_bytes", b"max_response_bytes", "on_conflict", b"on_conflict", "point", b"point", "replace", b"replace", "repository", b"repository", "request_id", b"request_id", "selection", b"selection", "snapshot_id", b"snapshot_id", "source_cluster", b"source_cluster", "target_database", b"target_database", "undo", b"undo", "upload_id", b"upload_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_steps", b"allow_steps", "at", b"at", "change_limit", b"change_limit", "database", b"database", "dry_run", b"dry_run", "expected_cluster_id", b"expected_cluster_id", "force", b"force", "max_response_bytes", b"max_response_bytes", "on_conflict", b"on_conflict", "point", b"point", "protects_later_writes", b"protects_later_writes", "replace", b"replace", "repository", b"repository", "request_id", b"request_id", "selection", b"selection", "snapshot_id", b"snapshot_id", "source_cluster", b"source_cluster", "target_database", b"target_database", "undo", b"undo", "upload_id", b"upload_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -441,6 +447,7 @@ class Recovery(_message.Message):
     CLOSES_SECURITY_FIELD_NUMBER: _builtins.int
     GRANT_FIELD_NUMBER: _builtins.int
     SOURCE_DATABASE_ID_FIELD_NUMBER: _builtins.int
+    ORIGIN_FIELD_NUMBER: _builtins.int
     writing: _builtins.bool
     """Whether the job may have started writing."""
     version_floor: _builtins.int
@@ -471,6 +478,10 @@ class Recovery(_message.Message):
         may use any database with that name.
         """
 
+    @_builtins.property
+    def origin(self) -> _recovery_target_pb2.DataOrigin:
+        """The backup that is read. For an undo, the state before its statements. Unset until the backup is open."""
+
     def __init__(
         self,
         *,
@@ -483,10 +494,11 @@ class Recovery(_message.Message):
         closes_security: _builtins.bool = ...,
         grant: _users_pb2.DatabaseGrant | None = ...,
         source_database_id: _builtins.int = ...,
+        origin: _recovery_target_pb2.DataOrigin | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["grant", b"grant", "progress", b"progress", "report", b"report", "request", b"request"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["grant", b"grant", "origin", b"origin", "progress", b"progress", "report", b"report", "request", b"request"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["closes_security", b"closes_security", "grant", b"grant", "progress", b"progress", "report", b"report", "request", b"request", "source_database_id", b"source_database_id", "start_index", b"start_index", "version_floor", b"version_floor", "writing", b"writing"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["closes_security", b"closes_security", "grant", b"grant", "origin", b"origin", "progress", b"progress", "report", b"report", "request", b"request", "source_database_id", b"source_database_id", "start_index", b"start_index", "version_floor", b"version_floor", "writing", b"writing"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

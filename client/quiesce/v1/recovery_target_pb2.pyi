@@ -116,6 +116,50 @@ class ResolvedTarget(_message.Message):
 Global___ResolvedTarget: _TypeAlias = ResolvedTarget  # noqa: Y015
 
 @_typing.final
+class DataOrigin(_message.Message):
+    """Where the data of a result comes from. Every result that was read from a backup has one."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REPOSITORY_FIELD_NUMBER: _builtins.int
+    CLUSTER_NAME_FIELD_NUMBER: _builtins.int
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
+    TIME_MS_FIELD_NUMBER: _builtins.int
+    repository: _builtins.str
+    """The name of the repository on the coordinator. If a command opened it directly, or read a snapshot file, this is
+    its address or path.
+    """
+    cluster_name: _builtins.str
+    """The cluster that wrote the data."""
+    cluster_id: _builtins.str
+    snapshot_id: _builtins.str
+    time_ms: _builtins.int
+    """A time at which that cluster had this data, in Unix milliseconds."""
+    @_builtins.property
+    def position(self) -> _changes_pb2.ChangePosition:
+        """The last archived change that is applied to the snapshot. Unset if only the snapshot was requested."""
+
+    def __init__(
+        self,
+        *,
+        repository: _builtins.str = ...,
+        cluster_name: _builtins.str = ...,
+        cluster_id: _builtins.str = ...,
+        snapshot_id: _builtins.str = ...,
+        position: _changes_pb2.ChangePosition | None = ...,
+        time_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["position", b"position"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "position", b"position", "repository", b"repository", "snapshot_id", b"snapshot_id", "time_ms", b"time_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DataOrigin: _TypeAlias = DataOrigin  # noqa: Y015
+
+@_typing.final
 class RestorePoint(_message.Message):
     """A log position that a user has named. It exists as long as the recovery window covers the position."""
 

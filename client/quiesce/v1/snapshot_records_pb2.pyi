@@ -215,6 +215,7 @@ class OpenSnapshotDatabaseResponse(_message.Message):
     MANIFEST_FIELD_NUMBER: _builtins.int
     FROM_ENCRYPTED_REPOSITORY_FIELD_NUMBER: _builtins.int
     POINT_FIELD_NUMBER: _builtins.int
+    ORIGIN_FIELD_NUMBER: _builtins.int
     manifest: _builtins.bytes
     """A manifest for this database alone, for programs that write the segments into their own snapshot. It omits packs,
     policies, users and repositories. Its content id, table and totals do not correspond to any snapshot.
@@ -231,6 +232,8 @@ class OpenSnapshotDatabaseResponse(_message.Message):
     def point(self) -> _recovery_target_pb2.ResolvedTarget:
         """The recovery point that `at` resolves to. If set, `snapshot` shows the log position and databases at that point."""
 
+    @_builtins.property
+    def origin(self) -> _recovery_target_pb2.DataOrigin: ...
     def __init__(
         self,
         *,
@@ -239,10 +242,11 @@ class OpenSnapshotDatabaseResponse(_message.Message):
         manifest: _builtins.bytes = ...,
         from_encrypted_repository: _builtins.bool = ...,
         point: _recovery_target_pb2.ResolvedTarget | None = ...,
+        origin: _recovery_target_pb2.DataOrigin | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "point", b"point", "snapshot", b"snapshot"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "origin", b"origin", "point", b"point", "snapshot", b"snapshot"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "from_encrypted_repository", b"from_encrypted_repository", "manifest", b"manifest", "point", b"point", "snapshot", b"snapshot"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "from_encrypted_repository", b"from_encrypted_repository", "manifest", b"manifest", "origin", b"origin", "point", b"point", "snapshot", b"snapshot"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -64,6 +64,7 @@ from quiesce_core.server.calls import Context
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController, Principal, interleave_by_owner
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import LATEST, Manifest, encode_manifest, reduce_manifest
+from quiesce_core.snapshot.origin import build_origin
 from quiesce_core.snapshot.pages import PAGE_POSITIONS, SegmentRow
 
 SNAPSHOT_RECORDS_SERVICE = messages.DESCRIPTOR.services_by_name["SnapshotRecords"].full_name
@@ -182,6 +183,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
             return messages.OpenSnapshotDatabaseResponse(
                 snapshot=_describe_snapshot(opened.point.manifest, caller),
                 point=point,
+                origin=build_origin(repository.name, manifest, point),
                 database=closed.close_definition(copy.deepcopy(opened.database.definition)),
                 manifest=encode_manifest(reduce_manifest(opened.point.manifest, request.database)),
                 from_encrypted_repository=opened.point.repository.protection.encrypted,

@@ -92,6 +92,7 @@ class _PreparedRestore:
 
     def describe_plan(self) -> node_pb2.RestorePlan:
         message = self.plan.to_message()
+        message.origin.repository = self.repository.name
         message.finished_node_ids.extend(sorted(self.survey.finished_ids))
         message.standby_promoted = self.survey.is_promoted
         return message

@@ -44,6 +44,8 @@ from quiesce_core.recovery.hidden import (
     format_replaced_name,
     get_target_database,
 )
+from quiesce_core.recovery.latest.guard import LatestGuard
+from quiesce_core.recovery.worksheet import batch_items, open_worksheet
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.schema.changes import check_database_name
 from quiesce_core.schema.grants import get_identity, inherit_identity
@@ -64,6 +66,7 @@ async def recover_database(
     Raises:
         InvalidDatabaseName, RecoveryTargetExists, DatabaseImporting: the target name is invalid or in use.
         UnknownDatabase, DatabaseIncomplete: the snapshot does not contain the database, or only a part of it.
+        LatestLosesWrites: the request means `latest`, and the database was written after the snapshot.
         DamagedObject, RecoveredDatabaseDiffers, and any write error: the database remains hidden.
         OutcomeUnknown: the database may or may not have been published.
     """
@@ -78,7 +81,9 @@ async def recover_database(
 
     # A dry run needs this too, because the constructor raises if the source database is missing or incomplete.
     copy = await asyncio.to_thread(_DatabaseCopy, client, point, request, attempt)
-    is_own_lineage = Lineage.from_member_list(members).includes(point.manifest)
+    lineage = Lineage.from_member_list(members)
+    await LatestGuard(client, point, request, attempt, lineage).check_database(copy.source_definition)
+    is_own_lineage = lineage.includes(point.manifest)
     if not request.dry_run:
         await copy.fill_hidden_database()
         await copy.publish(is_own_lineage=is_own_lineage)
@@ -97,7 +102,7 @@ async def recover_database(
     report = build_report(recovered, copy.record_count, existing, users)
     if request.dry_run and is_own_lineage and existing is not None and target == request.database:
         # The coordinator clears this again unless the archive covers the time since the recovery point.
-        report.whole_database.can_undo_instead = existing.id == copy.source_id
+        report.whole_database.can_undo_instead = existing.id == copy.source_definition.id
     unbuilt_indexes = point.manifest.source.unbuilt_indexes
     report.whole_database.missing_indexes.extend(
         index.name for index in unbuilt_indexes if index.database == request.database
@@ -134,7 +139,7 @@ class _DatabaseCopy:
         # The record count and checksum of the segments read so far, by record cluster.
         self._tallies: dict[int, RecordTally] = {}
         self.record_count = count_records(self._definition)
-        self.source_id = self._definition.id
+        self.source_definition = self._definition
         self.source_identity = get_identity(self._definition)
 
     async def fill_hidden_database(self) -> None:
@@ -252,9 +257,13 @@ class _DatabaseCopy:
 
     async def _set_key_owners(self, index: IndexDefinition) -> None:
         pages = self._source.read_key_owners(index.id)
-        while (page := await asyncio.to_thread(next, pages, None)) is not None:
-            for start in range(0, len(page), BATCH_RECORDS):
-                await self._send_key_owners(index.name, page[start : start + BATCH_RECORDS])
+        # Send only the last owner of each key. The nodes reject an earlier one that no longer contains the key.
+        with open_worksheet() as sheet:
+            while (page := await asyncio.to_thread(next, pages, None)) is not None:
+                sheet.set_key_owners(page)
+                self._attempt.report_progress("keys")
+            for owners in batch_items(sheet.read_key_owners(), lambda owner: len(owner[0]), max_count=BATCH_RECORDS):
+                await self._send_key_owners(index.name, owners)
 
     async def _send_key_owners(self, index_name: str, owners: Sequence[KeyOwner]) -> None:
         """Assign DICTIONARY keys to their records. A request that is too large is split in half."""

@@ -24,6 +24,11 @@ def get_target_database(request: RecoverRequest) -> str:
     return request.target_database or request.database
 
 
+def is_hidden_name(name: str) -> bool:
+    """Return whether a database name comes from `format_hidden_name`."""
+    return name.startswith(_HIDDEN_PREFIX)
+
+
 def is_whole_database(request: RecoverRequest) -> bool:
     """Return whether a request recovers a whole database, as opposed to a partial recovery or an undo."""
     return not request.HasField("selection") and not request.HasField("undo")
@@ -45,7 +50,7 @@ async def list_hidden_names(client: AsyncClient) -> set[str]:
     return {
         database.name
         for database in await client.raw.list_databases(all=True)
-        if database.name.startswith(_HIDDEN_PREFIX) and database.state == DatabaseState.DATABASE_STATE_IMPORTING
+        if is_hidden_name(database.name) and database.state == DatabaseState.DATABASE_STATE_IMPORTING
     }
 
 

@@ -63,6 +63,7 @@ from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.checks import DraftChecker
 from quiesce_core.recovery.fields import FieldDifference, add_field_changes, compare_fields
 from quiesce_core.recovery.hidden import get_target_database
+from quiesce_core.recovery.latest.guard import LatestGuard
 from quiesce_core.recovery.planning import LinkTask, PlannedChange, PlanRules, RecordTask
 from quiesce_core.recovery.schema.comparison import (
     find_identity_problem,
@@ -112,13 +113,14 @@ async def recover_part(
         PartOfOtherDatabase: the old record ids could refer to unrelated records in the live database.
         NotInSnapshot: a selected class or record is not in the snapshot.
         RecordsConflict, InvalidSchemaChange, SecurityClassClosed, RepeatedRecoveryUnsafe: nothing was changed.
+        LatestLosesWrites: the request means `latest`, and selected records were written after the snapshot.
         RecoveryContended: other clients keep changing the records.
         FailedAfterChange: only some changes were written. The graph is consistent, and another run does the rest.
     """
     check_selection(request.selection)
     manifest = point.manifest
     name = get_target_database(request)
-    source = await asyncio.to_thread(point.open_database, request.database)
+    source: PointDatabase = await asyncio.to_thread(point.open_database, request.database)
     old_schema = PointView(source).schema
 
     members = (await client.admin.members()).proto
@@ -136,7 +138,11 @@ async def recover_part(
     version_jump = 1 if is_same_cluster else _UNKNOWN_VERSIONS_JUMP
     with open_worksheet() as sheet:
         recovery = PartRecovery(request, attempt, old_schema, live, sheet, version_jump)
+        if attempt.closes_security:
+            source = GuardedDatabase(source, find_security_classes(old_schema))
         await recovery.select_records(source)
+        guard = LatestGuard(client, point, request, attempt, lineage)
+        await guard.check_part(source, live, sheet, recovery.rules.graph)
         return await recovery.apply_tasks()
 
 
@@ -197,8 +203,6 @@ class PartRecovery:
             except ChangeLogOff, ChangesTrimmed:
                 self._lacks_later_writes = True
 
-        if self._attempt.closes_security:
-            source = GuardedDatabase(source, find_security_classes(self._old))
         selector = PartSelector(source, self._live, self._sheet, self.rules, self._attempt)
         await selector.select_records(self._request.selection)
         await selector.add_related_records(self._request.selection.with_links)

@@ -38,7 +38,7 @@ from quiesce_core.recovery.planning import (
 )
 from quiesce_core.recovery.tracing import RecordTrace
 from quiesce_core.recovery.vertices import may_have_links
-from quiesce_core.snapshot.pages import PAGE_POSITIONS
+from quiesce_core.snapshot.pages import PAGE_POSITIONS, KeyOwner
 
 # Big-endian, so that packed record ids sort in id order.
 _ID = struct.Struct(">HQ")
@@ -74,6 +74,8 @@ CREATE TABLE notes (id, action, detail, is_later_work, is_draft, PRIMARY KEY (ac
 -- The unique index keys that changed records claim or release.
 CREATE TABLE unique_keys (key, is_claimed, id, index_name, PRIMARY KEY (key, is_claimed, id)) WITHOUT ROWID;
 CREATE INDEX released_keys ON unique_keys (id) WHERE NOT is_claimed;
+-- For a whole database: the owners of the keys of one DICTIONARY index. `id` is NULL for a key without an owner.
+CREATE TABLE key_owners (key BLOB PRIMARY KEY, id) WITHOUT ROWID;
 """
 
 
@@ -205,6 +207,10 @@ class Worksheet:
     def count_record_tasks(self, *, only_selected: bool = False) -> int:
         """Return the number of record tasks."""
         return self._count("SELECT count(*) FROM record_tasks WHERE selected >= ?", only_selected)
+
+    def read_task_ids(self) -> Iterator[RID]:
+        """Yield the ids of the records that have a task."""
+        return (_unpack_id(key) for (key,) in self._execute("SELECT id FROM record_tasks"))
 
     def list_task_clusters(self) -> set[int]:
         """Return the record clusters with record tasks."""
@@ -418,6 +424,16 @@ class Worksheet:
             # Overestimate the size, because a key can be six times as long when it is encoded as JSON.
             for batch in batch_items(claims, lambda claim: 8 * len(claim[0])):
                 yield index_name, batch
+
+    def set_key_owners(self, owners: Iterable[KeyOwner]) -> None:
+        """Store the owners of DICTIONARY keys, replacing their earlier owners."""
+        rows = [(key, None if rid is None else _ID.pack(*rid)) for key, rid in owners]
+        self._write_rows("INSERT OR REPLACE INTO key_owners VALUES {}", rows)
+
+    def read_key_owners(self) -> Iterator[KeyOwner]:
+        """Yield each DICTIONARY key with its last owner."""
+        rows = self._execute("SELECT key, id FROM key_owners")
+        return ((key, None if rid is None else _ID.unpack(rid)) for key, rid in rows)
 
     def _write_rows(self, statement: str, rows: Sequence[Sequence[object]]) -> None:
         """Run a statement in which `{}` stands for a VALUES list. This is faster than one statement for each row."""

@@ -381,6 +381,7 @@ def test_label_names_a_snapshot_in_the_address_of_a_view(cluster: Cluster, addre
     page.goto(f"http://{address}/#/data/{DATABASE}%40ada%40release%2F1.2%40default")
     changes = page.get_by_role("region", name="Changes")
     expect(changes).to_contain_text("1 record removed")
+    expect(page.get_by_text(f"Recovery point: snapshot {snapshot_id}")).to_contain_text("repository default")
     expect(changes).to_contain_text("Comparing all records with the live database, because continuous backup is off.")
     # The label could become ambiguous before the user runs the command.
     expect(changes).to_contain_text(f"quiesce recover {snapshot_id} ")

@@ -125,7 +125,7 @@ def test_time_line_shows_gaps_and_a_click_opens_its_time(site: Production, page:
 
     people = page.get_by_role("row", name=re.compile("^Person")).last.locator(".number")
     line.click(position={"x": 1, "y": 40})
-    expect(page.get_by_text("Log position")).to_be_visible()
+    expect(page.get_by_text("Recovery point: log position")).to_be_visible()
     expect(people).to_have_text("20")
     page.mouse.move(0, 0)
     page.go_back()

@@ -58,6 +58,8 @@ def test_recover(tmp_path: Path) -> None:
         run_sql(reader, "CONNECT shop; SELECT name, price, stock FROM Item", "|0|Tea|4|12|")
         reader.run('quiesce console --database shop --before STATEMENT -c "SELECT name, price FROM Item"', "|0|Tea|4|")
         run_sql(reader, "CONNECT shop; DELETE VERTEX #7:0; DROP CLASS Item")
+        follow_up_to("--before DROP_STATEMENT")
+        reader.direct("let", r"DROP_STATEMENT --before (\w+)")
 
 
 def test_repositories_and_parquet(tmp_path: Path) -> None:

@@ -55,7 +55,7 @@ def test_suggested_undo_leads_to_the_recovery_point(shop: Shop) -> None:
 def test_no_undo_is_suggested_if_it_would_not_do(shop: Shop) -> None:
     snapshot_id = json.loads(shop.run("backup", "--output", "json").splitlines()[-1])["snapshot_id"]
     shop.insert("a", wait=False)
-    assert snapshot_id in find_suggested_undo(shop, "latest")
+    assert snapshot_id in find_suggested_undo(shop, snapshot_id)
     assert not find_suggested_undo(shop, "latest", "--as", "copy")
 
     archiver = find_archiver(shop.cluster.coordinator)
@@ -63,7 +63,7 @@ def test_no_undo_is_suggested_if_it_would_not_do(shop: Shop) -> None:
     os.kill(archiver, signal.SIGSTOP)
     try:
         shop.insert("b", wait=False)
-        assert not find_suggested_undo(shop, "latest")
+        assert not find_suggested_undo(shop, snapshot_id)
     finally:
         os.kill(archiver, signal.SIGCONT)
 
@@ -73,9 +73,9 @@ def test_no_undo_is_suggested_if_it_would_not_do(shop: Shop) -> None:
     shop.run("restore-points", "create", "later")
     content = newest_file.read_bytes()
     newest_file.unlink()
-    assert not find_suggested_undo(shop, "latest")
+    assert not find_suggested_undo(shop, snapshot_id)
     newest_file.write_bytes(content)
 
-    assert find_suggested_undo(shop, "latest")
-    shop.run("recover", "latest", "--database", "shop", "--replace", "--yes")
-    assert not find_suggested_undo(shop, "latest")
+    assert find_suggested_undo(shop, snapshot_id)
+    shop.run("recover", snapshot_id, "--database", "shop", "--replace", "--yes")
+    assert not find_suggested_undo(shop, snapshot_id)

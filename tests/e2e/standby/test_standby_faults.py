@@ -45,10 +45,10 @@ def import_and_recover(primary: Cluster, client: Client, name: str) -> None:
     run = Shop(primary).run
     run("export", name, f"{name}.json.gz")
     run("import", f"{name}.json.gz", "--database", f"{name}_imported")
-    run("backup")
+    run("backup", "--label", name)
     # More than the follower sends in one message. It costs the three nodes two seconds of processor time.
     client.database(name).write([create({"text": "x" * 5 * 2**20}, class_name="V")] * 2, timeout=120)
-    run("recover", "latest", "--database", name, "--replace", "--yes")
+    run("recover", name, "--database", name, "--replace", "--yes")
 
 
 def disturb(clusters: tuple[Cluster, Cluster], source: random.Random) -> None:

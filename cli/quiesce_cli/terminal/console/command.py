@@ -13,7 +13,7 @@ from quiesce_cli.terminal.encodings import NAME_OR_FILE
 from quiesce_cli.terminal.options import add_yes_option, cluster_option, find_credentials, get_long_timeout_s
 from quiesce_cli.terminal.output import Output, pass_output
 from quiesce_cli.terminal.source.options import add_point_options, add_source_options
-from quiesce_cli.terminal.source.point import Source, print_point
+from quiesce_cli.terminal.source.point import Source, print_origin
 from quiesce_core.base.imports import freeze_imports
 
 
@@ -88,11 +88,15 @@ def run_console(
         client = Client(cluster, timeout=get_long_timeout_s(), **find_credentials(cluster))
         session = ConsoleSession(client, cluster, source.coordinator, passphrase_file=source.passphrase_file)
     else:
+        from quiesce_core.snapshot.origin import format_origin
+
         session = SnapshotSession(backup_source, database)
-        print_point(output, session.opened.point)
+        opened = session.opened
+        if opened.point is not None:
+            print_origin(output, opened.origin, opened.point)
         if not targets:
-            # For --at and --before, `print_point` has already shown what is being read.
-            output.print_message(f"Reading {session.opened}.", **session.opened.identify())
+            # The rows of a query have no place for the origin, so JSON output needs a message too.
+            output.print_message(f"Reading {format_origin(opened.origin)}.", origin=opened.origin, **opened.identify())
 
     with contextlib.closing(session):
         if database and backup_source is None:

@@ -289,7 +289,7 @@ class Interpreter:
         match statement:
             case Connect(database) if isinstance(session, SnapshotSession):
                 session.use_database(database.name or None)
-                json_form = {"database": session.database, **session.opened.identify()}
+                json_form = {"database": session.database, "origin": session.opened.origin, **session.opened.identify()}
                 self._output.print_result(json_form, f"Current database is: {session.database} ({session.opened})")
             case Connect(database):
                 self._warn_ignored_options(database)

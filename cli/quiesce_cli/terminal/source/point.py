@@ -10,7 +10,7 @@ import click
 
 from quiesce.records.recovery_target import format_point
 from quiesce.text import format_rfc3339, format_time
-from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
+from quiesce.v1.recovery_target_pb2 import DataOrigin, RecoveryTarget, ResolvedTarget
 from quiesce_cli.json_forms import to_json_form
 from quiesce_cli.option_names import translate_arguments
 from quiesce_cli.terminal.output import Output
@@ -84,6 +84,7 @@ class OpenedPoint:
     is_encrypted: bool
     # The exact position that the target resolved to, or None if the source has no target.
     point: ResolvedTarget | None
+    origin: DataOrigin
 
     @property
     def name(self) -> str:
@@ -109,9 +110,17 @@ class OpenedPoint:
         return identity | ({"point": to_json_form(self.point)} if self.point else {})
 
 
-def print_point(output: Output, point: ResolvedTarget | None) -> None:
-    """Print the recovery point that a target resolved to, and its warnings. Do nothing if `point` is None."""
+def print_origin(output: Output, origin: DataOrigin, point: ResolvedTarget | None) -> None:
+    """Print where a command's data comes from, and the warnings of the point that its target resolved to.
+
+    The text goes to standard error. With `--output json`, the result must contain `origin` instead.
+    """
+    # Imported here, because a console on the live cluster does not need it.
+    from quiesce_core.snapshot.origin import format_origin
+
+    lines = [f"Recovery point: {format_origin(origin)}."] if origin.snapshot_id else []
     if point is not None:
-        lines = [f"Recovery point: {format_point(point)}, from snapshot {point.snapshot_id}."]
         lines += (f"Warning: {translate_arguments(warning)}." for warning in point.warnings)
-        output.print_message("\n".join(lines), point=point)
+        output.print_message("\n".join(lines), point=point, origin=origin)
+    elif lines and not output.json:
+        output.print_message(lines[0])

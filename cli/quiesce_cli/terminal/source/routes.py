@@ -41,6 +41,7 @@ from quiesce_core.repository.snapshots.names import find_snapshot_id, list_resto
 from quiesce_core.repository.snapshots.recovery_point import pin_base_snapshot
 from quiesce_core.repository.snapshots.targets import find_point
 from quiesce_core.snapshot.manifest import Manifest
+from quiesce_core.snapshot.origin import build_origin
 
 
 @contextmanager
@@ -59,7 +60,8 @@ def open_point(source: Source, database: str) -> Iterator[OpenedPoint]:
     def open_locally(point: RecoveryPoint, resolved: ResolvedTarget | None) -> OpenedPoint:
         snapshot = summarise_for_reader(point.manifest, may_read=None)
         is_encrypted = point.repository.protection.encrypted
-        return OpenedPoint(source, point.open_database(database), snapshot, is_encrypted, resolved)
+        origin = build_origin(point.repository.location, point.snapshot, resolved)
+        return OpenedPoint(source, point.open_database(database), snapshot, is_encrypted, resolved, origin)
 
     if file := source.file:
         yield open_locally(open_user_file(file, source.passphrase_file, check_packs=False), None)
@@ -75,7 +77,9 @@ def open_point(source: Source, database: str) -> Iterator[OpenedPoint]:
             at=source.target,
         )
         resolved = served.point.proto if served.point else None
-        yield OpenedPoint(source, served, served.snapshot.proto, served.from_encrypted_repository, resolved)
+        yield OpenedPoint(
+            source, served, served.snapshot.proto, served.from_encrypted_repository, resolved, served.origin.proto
+        )
 
 
 def open_route(source: Source) -> DirectRoute | CoordinatorRoute:

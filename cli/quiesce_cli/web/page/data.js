@@ -38,6 +38,9 @@ function Cell({ name, value, database }) {
   return html`<td><a href=${buildHash("query", database, "graph", `SELECT FROM ${value}`)}>${value}</a></td>`;
 }
 
+/** The repository, cluster and time of data that was read from a backup. */
+const DataOrigin = ({ origin }) => origin?.text && html`<p class="facts">Recovery point: ${origin.text}.</p>`;
+
 function ResultTable({ rows, database }) {
   const names = [...new Set(rows.flatMap(Object.keys))].filter((name) => !HIDDEN_FIELDS.has(name));
   if (!rows.length) return null;
@@ -62,7 +65,7 @@ function QueryResult({ database, statement, mode, onDone }) {
       (response) => {
         if (cancelled) return;
         setRows(response.result);
-        onDone({ count: response.result.length, ms: response.elapsedMs });
+        onDone({ count: response.result.length, ms: response.elapsedMs, origin: response.origin });
       },
       (error) => cancelled || onDone({ error }),
     );
@@ -166,8 +169,8 @@ export function DatabaseView({ route: [source, className] }) {
     <${Headline} question=${suffix ? "What was in my database?" : "What is in my database?"} resource=${headline} />
     <div class="choice menus"><${SourceMenus} sources=${sources}
       onChoose=${(chosen) => { location.hash = buildHash("data", chosen); }} /></div>
-    ${point && html`<p class="facts">Log position ${point.position}, from snapshot ${point.snapshot_id}.</p>
-      ${point.warnings.map((text) => html`<p role="alert"><${Message} text=${`Warning: ${text}.`} /></p>`)}`}
+    <${DataOrigin} origin=${schema.data?.origin} />
+    ${point?.warnings.map((text) => html`<p role="alert"><${Message} text=${`Warning: ${text}.`} /></p>`)}
     ${suffix && schema.data && html`<${Changes} key=${name} source=${name} records=${schema.data.records} />
       <h2>Classes ${describeState(suffix)}</h2>`}
     ${classes.length > 0 && html`<div class="scroll"><table class="wide">
@@ -242,6 +245,7 @@ export function QueryView({ route: [source, mode = "table", statement = ""] }) {
             onChange=${submitQuery} /><span>${title}</span></label>`)}</fieldset>
         <button class="primary" type="submit">Run</button></div>
     </form>
+    <${DataOrigin} origin=${outcome?.origin} />
     ${statement && name &&
       html`<${QueryResult} key=${runKey} database=${name} statement=${statement} mode=${mode}
         onDone=${(result) => setLastOutcome({ ...result, runKey })} />`}`;

@@ -79,7 +79,7 @@ export function Graph({ database, statement, onDone }) {
   const [note, setNote] = useState("");
   const classes = listClasses(vertices);
 
-  /** Run a query and merge its result into the graph. Return the vertex count, or undefined after unmounting. */
+  /** Run a query and merge its result into the graph. Return `{ count, origin }`, or nothing after unmounting. */
   async function loadGraph(command, knownVertices) {
     const [{ default: cytoscape }, response] = await Promise.all([
       import("./vendor/cytoscape.js"),
@@ -100,13 +100,13 @@ export function Graph({ database, statement, onDone }) {
     const graph = graphRef.current;
     addElements(graph, allVertices, response.edges);
     graph.layout({ name: "cose", animate: false, padding: 30, randomize: knownVertices.size === 0 }).run();
-    return allVertices.size;
+    return { count: allVertices.size, origin: response.origin };
   }
 
   useEffect(() => {
     setSelectedRid("");
     loadGraph(statement, new Map()).then(
-      (count) => count !== undefined && onDone({ count }),
+      (outcome) => outcome && onDone(outcome),
       (error) => onDone({ error }),
     );
     return () => {

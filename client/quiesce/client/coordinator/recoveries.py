@@ -50,6 +50,7 @@ class AsyncRecoveries(AsyncJobClient):
         on_conflict: ConflictRule | None = None,
         allow_steps: bool = False,
         force: bool = False,
+        protects_later_writes: bool = False,
         dry_run: bool = False,
         change_limit: int = 0,
     ) -> AsyncJobHandle:
@@ -82,6 +83,8 @@ class AsyncRecoveries(AsyncJobClient):
             allow_steps: let a partial recovery write in several steps instead of atomically, if other clients keep
                 changing the affected records.
             force: finish an interrupted partial recovery even if that could revert clients' changes since it began.
+            protects_later_writes: raise LatestLosesWrites as `latest` does, although `snapshot_id` is an id. Use this
+                to run exactly what a dry run with `latest` has shown.
             dry_run: do not change anything. For a partial recovery, `watch` reports each planned change to callers
                 with the `read` right.
             change_limit: the approximate maximum number of changes that a dry run reports (default: no limit).
@@ -92,6 +95,7 @@ class AsyncRecoveries(AsyncJobClient):
         Raises:
             UnknownSnapshot, DatabaseNotInSnapshot, RecoveryTargetExists, RecoveryRefused, ...: the job was rejected.
             PartOfOtherDatabase, NotInSnapshot, RecordsConflict, AtomicWriteContended: a partial recovery was rejected.
+            LatestLosesWrites: `latest` would lose writes that continuous backup has. Pass `at`, or the snapshot's id.
             RepeatedRecoveryUnsafe: see `force`.
             DamagedObject, RecoveryCancelled, RecoveryInterrupted, ...: the job stopped without changing anything.
             RecoveryUnfinished, FailedAfterChange: a partial recovery stopped early, and may have written some records.
@@ -116,6 +120,7 @@ class AsyncRecoveries(AsyncJobClient):
             on_conflict=_to_conflict_rule(on_conflict),
             allow_steps=allow_steps,
             force=force,
+            protects_later_writes=protects_later_writes,
             dry_run=dry_run,
             change_limit=change_limit,
         )

@@ -216,6 +216,7 @@ class AsyncServedDatabase:
     Attributes:
         snapshot: the snapshot's id, log position, time and cluster.
         point: the log position and time that `at` resolved to, or None if `at` was not given.
+        origin: the repository, the cluster and the time of the data.
         definition: the schema, including record counts.
         manifest: the snapshot's manifest, restricted to this database.
         from_encrypted_repository: whether the snapshot is encrypted in its repository.
@@ -226,6 +227,7 @@ class AsyncServedDatabase:
     ) -> None:
         self.snapshot = models.ReadableSnapshot.from_proto(response.snapshot)
         self.point = models.ResolvedTarget.from_proto(response.point) if response.HasField("point") else None
+        self.origin = models.DataOrigin.from_proto(response.origin)
         self.definition = response.database
         self.manifest = response.manifest
         self.from_encrypted_repository = response.from_encrypted_repository
@@ -277,6 +279,7 @@ class ServedDatabase:
     def __init__(self, database: AsyncServedDatabase, loop: CoroutineRunner) -> None:
         self.snapshot = database.snapshot
         self.point = database.point
+        self.origin = database.origin
         self.definition: Database = database.definition
         self.manifest = database.manifest
         self.from_encrypted_repository = database.from_encrypted_repository

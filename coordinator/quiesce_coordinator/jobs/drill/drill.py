@@ -34,6 +34,7 @@ from quiesce_core.base.event_log import warn_on_error
 from quiesce_core.daemon.children import ChildFailed
 from quiesce_core.repository.maintenance.summary import DrillError, DrillRecord
 from quiesce_core.snapshot.manifest import Manifest, decode_manifest
+from quiesce_core.snapshot.origin import build_origin
 
 log = structlog.get_logger("drill")
 
@@ -138,6 +139,7 @@ class RunningDrill:
         """
         try:
             manifest, has_archive = await self._run_step(DrillStep.CHOOSE, self._find_snapshot())
+            self._report.origin.CopyFrom(build_origin(self._repository.name, manifest))
             await self._restore_and_check(manifest)
             # The snapshot counts as verified only once the result is stored in the repository.
             await self._store_result_in_repository(error=None)

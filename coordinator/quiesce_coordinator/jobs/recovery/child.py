@@ -49,6 +49,7 @@ from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import LATEST
+from quiesce_core.snapshot.origin import build_origin
 
 
 class _SupervisedAttempt(RecoveryAttempt):
@@ -109,10 +110,10 @@ class _SupervisedAttempt(RecoveryAttempt):
 def _open_point(source: RecoverySource, request: RecoverRequest, attempt: RecoveryAttempt) -> RecoveryPoint:
     """Open the recovery point to read from, which is either in an uploaded snapshot file or in a repository."""
     if source.file:
-        point = open_snapshot_file(Path(source.file), source.passphrase, name=source.file_name)
+        point = open_snapshot_file(Path(source.file), source.passphrase, name=source.name)
         is_named = request.snapshot_id not in ("", LATEST)
         if is_named and find_snapshot_id(point.repository, request.snapshot_id) != point.manifest.snapshot_id:
-            raise UnknownSnapshot(snapshot_id=request.snapshot_id, repository=source.file_name)
+            raise UnknownSnapshot(snapshot_id=request.snapshot_id, repository=source.name)
         _validate_documents(point, request.database, attempt)
     else:
         repository = open_repository(resolve_shared_repository(source.repository), expected=source.protection)
@@ -173,8 +174,12 @@ async def _run_engine(task: RecoveryTask, job: Job, parent: Parent[JobProgress])
             # For an uploaded file, the coordinator could not resolve the snapshot id, because it never opens the file.
             request.snapshot_id = point.manifest.snapshot_id
             source_id = await _authorize_source(client, point, job)
+            origin = build_origin(
+                task.source.name, point.snapshot, request.point if request.HasField("point") else None
+            )
+            job.recovery.origin.CopyFrom(origin)
             if not request.dry_run:
-                parent.report(JobProgress(job=Job(recovery=Recovery(source_database_id=source_id))))
+                parent.report(JobProgress(job=Job(recovery=Recovery(source_database_id=source_id, origin=origin))))
             if request.HasField("undo"):
                 return await undo_statement(client, point, request, attempt)
             recover = recover_part if request.HasField("selection") else recover_database
@@ -186,7 +191,7 @@ async def run_recovery(task: RecoveryTask, parent: Parent[JobProgress]) -> None:
     job = Job.FromString(task.job)
     try:
         report = await _run_engine(task, job, parent)
-        result = Job(state=JOB_STATE_SUCCEEDED, recovery=Recovery(report=report))
+        result = Job(state=JOB_STATE_SUCCEEDED, recovery=Recovery(report=report, origin=job.recovery.origin))
     except MemoryError:
         error = RecoveryTooLarge(limit=f"{format_size(cap_at_own_limit(RECOVERY_MEMORY_BYTES))} of memory")
         result = build_failure(error)

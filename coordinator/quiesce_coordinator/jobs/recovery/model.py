@@ -16,8 +16,8 @@ class RecoverySource(msgspec.Struct, frozen=True):
     repository: str = ""
     protection: Protection = Protection()
     file: str = ""
-    # The file name on the caller's machine, for use in error messages.
-    file_name: str = ""
+    # What the user calls it: the name of the repository, or the name of the file on the caller's machine.
+    name: str = ""
     passphrase: str = ""
 
 

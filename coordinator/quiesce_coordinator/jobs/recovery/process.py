@@ -209,7 +209,7 @@ class RecoveryProcesses:
         protection = Protection.from_message(await repository.read_protection())
         reason = f"recovery {job.id} is reading it" if job.id else "a recovery dry run is reading it"
         async with repository.pin_temporarily(request.snapshot_id, reason):
-            yield RecoverySource(repository.address_with_profile, protection)
+            yield RecoverySource(repository.address_with_profile, protection, name=repository.name)
 
 
 async def _kill_when_set(child: Child[JobProgress], stop: asyncio.Future[str]) -> None:

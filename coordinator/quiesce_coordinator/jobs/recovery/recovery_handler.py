@@ -58,6 +58,7 @@ from quiesce_core.server.access import get_caller_grant
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.server.shares import PRINCIPAL, SOLE_USER, AdmissionController, Pool, Slot
 from quiesce_core.snapshot.lineage import Lineage
+from quiesce_core.snapshot.manifest import LATEST
 
 log = structlog.get_logger("recovery")
 
@@ -89,7 +90,11 @@ class RecoveryHandler(JobHandler):
         lineage = Lineage.from_member_list((await self._client.admin.members()).proto)
         if request.expected_cluster_id not in ("", lineage.cluster_id):
             raise WrongCluster(actual=lineage.cluster_id, expected=request.expected_cluster_id)
+        means_latest = request.snapshot_id in ("", LATEST) or request.protects_later_writes
         await self.processes.choose_snapshot(request, lineage, job.user)
+        is_in_place = get_target_database(request) == request.database
+        is_plain_snapshot = not (request.HasField("point") or request.upload_id)
+        request.protects_later_writes = means_latest and is_in_place and is_plain_snapshot
         # Only the child process finds out which database had the name, because it reads the archived changes.
         if (grant := get_caller_grant(request.database)) is not None:
             job.recovery.grant.CopyFrom(grant)

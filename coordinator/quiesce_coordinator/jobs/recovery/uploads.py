@@ -39,7 +39,7 @@ class SnapshotUploads:
         """Register a new upload, and hold its directory while the block runs. Raises SpoolFull or a disk error."""
         resources = contextlib.ExitStack()
         directory = resources.enter_context(self._spool.allocate_directory())
-        source = RecoverySource(file=str(directory.path / "file"), file_name=file_name, passphrase=passphrase)
+        source = RecoverySource(file=str(directory.path / "file"), name=file_name, passphrase=passphrase)
         upload = SnapshotUpload(secrets.token_hex(16), user, directory, source, resources)
         self._uploads[upload.id] = upload
         release = self._hold(upload)

@@ -34,6 +34,7 @@ from quiesce_core.repository.snapshots.names import NamedSnapshot, find_restore_
 from quiesce_core.repository.snapshots.revocations import find_revoked_access
 from quiesce_core.repository.snapshots.targets import find_point, resolve_target
 from quiesce_core.snapshot.manifest import LATEST, Manifest, PolicyDocument, encode_manifest
+from quiesce_core.snapshot.origin import build_origin
 
 _END = RecoveryTarget(end=True)
 # Nodes that support only a lower level ignore `RestoreExclusions.revoked_access`.
@@ -70,6 +71,7 @@ class PlannedRestore:
         return RestorePlan(
             snapshot_id=self.snapshot.snapshot_id,
             point=self.point,
+            origin=build_origin(self.repository.location, self.snapshot, self.point),
             manifest=encode_description(self.snapshot),
             protection=self.repository.protection.to_message(),
             with_users=self.with_users,

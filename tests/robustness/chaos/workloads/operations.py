@@ -71,7 +71,6 @@ class OperatorWorkload:
     def _list_commands(self, n: int) -> Iterator[tuple[str, str]]:
         console = f"console --database {_DATABASE} --yes -c"
         source = f"--repository {ARCHIVE_REPOSITORY}"
-        recover = f"recover latest {source} --database {_DATABASE}"
         since = format_exact_time(clock_ms())
         index_kind = ("UNIQUE", "DICTIONARY", "NOTUNIQUE")[n % 3]
         yield "graph change", f'{console} "{_GRAPH.format(n=n)}"'
@@ -82,6 +81,10 @@ class OperatorWorkload:
         if self._output and (statements := json.loads(self._output.splitlines()[-1])["statements"]):
             yield "undo", f"undo {statements[-1]['id']} {source} --yes"
         yield "delete", f"{console} 'DELETE FROM Item WHERE number >= {_RECORDS - 50}'"
+        # `recover latest` would refuse to overwrite the updates.
+        yield "find snapshot", f"snapshots show latest {source} --output json"
+        snapshot_id = json.loads(self._output.splitlines()[-1])["id"] if self._output else "latest"
+        recover = f"recover {snapshot_id} {source} --database {_DATABASE}"
         yield "recover class", f"{recover} --class Item --on-conflict overwrite --yes"
         yield "schema change", f'{console} "{_SCHEMA.format(n=n, kind=index_kind, earlier=n - 3 if n > 2 else "")}"'
         yield "recover database", f"{recover} --as imported{n} --replace --yes"

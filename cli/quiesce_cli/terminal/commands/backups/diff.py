@@ -26,7 +26,7 @@ from quiesce_cli.terminal.options import (
 )
 from quiesce_cli.terminal.output import Column, Output, pass_output, truncate_cell
 from quiesce_cli.terminal.source.options import add_point_options, add_source_options
-from quiesce_cli.terminal.source.point import OpenedPoint, Source, print_point
+from quiesce_cli.terminal.source.point import OpenedPoint, Source, print_origin
 from quiesce_cli.terminal.source.routes import open_point
 from quiesce_core.records.differences import Difference
 from quiesce_core.recovery.diff import (
@@ -95,15 +95,15 @@ def run_diff(
 
     with ExitStack() as stack:
         before = stack.enter_context(open_point(sides[0], database))
-        print_point(output, before.point)
+        print_origin(output, before.origin, before.point)
         if len(sides) == 2:
             # Resolve identical arguments only once, because the meaning of `latest` may change in between.
             after_source = before.exact_source if sides[0] == sides[1] else sides[1]
             after = stack.enter_context(open_point(after_source, database))
-            print_point(output, after.point)
+            print_origin(output, after.origin, after.point)
             diff = DatabaseDiff(PointView(before.database), PointView(after.database), classes)
             after_text = str(after)
-            after_json = after.identify()
+            after_json = after.identify() | {"origin": after.origin}
             method = ""
         else:
             # Compare with the live database. Option parsing skips the default for --cluster if --repository is an
@@ -145,7 +145,8 @@ def run_diff(
             if records or fields:
                 _print_record(output, difference, with_fields=fields)
 
-    _print_summary(output, diff, {"database": database, "before": before.identify(), "after": after_json})
+    before_json = before.identify() | {"origin": before.origin}
+    _print_summary(output, diff, {"database": database, "before": before_json, "after": after_json})
     if diff.total:
         raise DatabasesDiffer(database=database, count=diff.total)
 

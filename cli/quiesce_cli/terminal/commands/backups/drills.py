@@ -23,6 +23,7 @@ from quiesce_cli.terminal.output import Output, StagedProgress, pass_output
 from quiesce_cli.terminal.source.point import Source
 from quiesce_cli.terminal.source.routes import CoordinatorRoute
 from quiesce_core.snapshot.manifest import LATEST
+from quiesce_core.snapshot.origin import format_origin
 
 
 @click.command("drill", cls=MutatingCommand)
@@ -117,6 +118,7 @@ def format_drill(job: Job) -> str:
         return format_job(job)
     lines = {
         "Snapshot": f"{job.snapshot_id}, in {job.repository}",
+        "Recovery point": format_origin(job.drill.origin),
         "Verified": f"{format_time(job.ended_ms)}, in {format_job_duration(job)}",
         "Took": ", ".join(f"{part.step} {format_duration(part.took_ms / 1000)}" for part in job.drill.parts),
         "Records": f"{job.drill.records:,}, {format_size(job.drill.bytes_raw)}",

@@ -48,7 +48,8 @@ from quiesce_cli.terminal.part_recovery import (
 )
 from quiesce_cli.terminal.source.files import find_passphrase
 from quiesce_cli.terminal.source.options import add_point_options, pass_source
-from quiesce_cli.terminal.source.point import Source, print_point
+from quiesce_cli.terminal.source.point import Source, print_origin
+from quiesce_core.snapshot.origin import format_origin
 
 # How many changes of a partial recovery are shown before the confirmation prompt.
 _PREVIEWED_CHANGES = 10
@@ -92,6 +93,9 @@ def recover_snapshot(
     SNAPSHOT is a snapshot id, a label, `latest`, or a snapshot file. A recovered database becomes visible only when it
     is complete. If you recover selected records, they keep their original ids, and no records are deleted.
 
+    `latest` means the newest snapshot. It is refused if that would lose writes that continuous backup has, and the
+    error shows the command that keeps them.
+
     The recovery runs as a background job, so Ctrl-C does not cancel it.
     """
     # An unset shell variable must not silently select the latest snapshot, or replace the original database.
@@ -130,7 +134,8 @@ def run_recovery(
             # Use the exact point that the user confirmed: `latest` or a time may resolve differently by now.
             request = plan.recovery.request
             target = RecoveryTarget(position=request.point.position) if request.HasField("point") else None
-            job = run(request.snapshot_id, at=target, **options)
+            # Clients may have written while the user was reading the prompt, so the job checks `latest` again.
+            job = run(request.snapshot_id, at=target, protects_later_writes=request.protects_later_writes, **options)
             return stream_protos(job.watch())
 
         confirm_and_run(output, start_dry_run, start_recovery, dry_run=dry_run, detach=detach)
@@ -167,8 +172,7 @@ def confirm_and_run(
     report = plan.recovery.report
     # True for an undo, or for a recovery of selected classes or records. False if a whole database is recovered.
     is_record_level = report.HasField("part")
-    if plan.recovery.request.HasField("point") and not plan.recovery.request.HasField("undo"):
-        print_point(output, plan.recovery.request.point)
+    _print_job_origin(output, plan)
     if is_record_level and (report.records or report.part.schema_changes) and not preview.has_shown_any:
         output.print_message(_READ_RIGHT_NOTICE)
     if dry_run:
@@ -185,9 +189,18 @@ def confirm_and_run(
     events = wait_for_coordinator(output, lambda: start_job(plan))
     if detach:
         job = next(events).job
+        job.recovery.origin.CopyFrom(plan.recovery.origin)
         output.print_result(job, f"Recovery {job.id} is running. Follow it with: quiesce jobs show --watch {job.id}")
         return
-    follow_recovery(output, events)
+    job = _follow_events(output, events)
+    output.print_result(job, describe_result(job))
+
+
+def _print_job_origin(output: Output, job: Job) -> None:
+    request = job.recovery.request
+    # The user did not choose the point of an undo, so its warnings would only confuse.
+    has_target = request.HasField("point") and not request.HasField("undo")
+    print_origin(output, job.recovery.origin, request.point if has_target else None)
 
 
 def _read_verified_passphrase(path: Path, passphrase_file: Path | None) -> str:
@@ -241,8 +254,9 @@ class _ChangePreview:
 
 
 def follow_recovery(output: Output, events: Iterator[JobProgress]) -> None:
-    """Show the progress of a recovery until it finishes, then print its result."""
+    """Show the progress of a recovery whose plan was not shown, then print its origin and its result."""
     job = _follow_events(output, events)
+    _print_job_origin(output, job)
     output.print_result(job, describe_result(job))
 
 
@@ -358,13 +372,14 @@ def format_recovery(job: Job) -> str:
     """Format the properties of a recovery, one per line."""
     request = job.recovery.request
     progress = job.recovery.progress
+    point = format_point(request.point) if request.HasField("point") else ""
     return format_properties(
         {
             "Recovery": f"{job.id}, {format_recovery_state(job)}",
             "Progress": f"{progress.done:,} of {format_amount(progress.total, 'records')}" if progress.total else "",
             "User": job.user,
             "Snapshot": request.snapshot_id,
-            "Recovery point": format_point(request.point) if request.HasField("point") else "",
+            "Recovery point": format_origin(job.recovery.origin) or point,
             "Repository": request.repository,
             "Database": request.database + (f", as {request.target_database}" if request.target_database else ""),
             "Part": format_selection(request.selection),

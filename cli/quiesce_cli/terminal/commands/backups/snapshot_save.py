@@ -6,13 +6,14 @@ import shlex
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import click
 
 from quiesce.errors import DatabaseNotInSnapshot, InvalidRequest, QuiesceError
 from quiesce.rpc.conversion import to_protos
 from quiesce.text import escape_to_single_line, format_amount, format_size, format_time
+from quiesce.v1.recovery_target_pb2 import DataOrigin
 from quiesce_cli.terminal.clients import connect_coordinator
 from quiesce_cli.terminal.completion import complete_databases, complete_snapshots
 from quiesce_cli.terminal.encodings import NAME_OR_FILE
@@ -20,11 +21,12 @@ from quiesce_cli.terminal.options import add_source_cluster_option, names_option
 from quiesce_cli.terminal.output import Output, pass_output
 from quiesce_cli.terminal.source.files import add_passphrase_option, choose_passphrase
 from quiesce_cli.terminal.source.options import add_source_options
-from quiesce_cli.terminal.source.point import Source
+from quiesce_cli.terminal.source.point import Source, print_origin
 from quiesce_cli.terminal.source.routes import DirectRoute
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.repository.snapshots.targets import check_is_snapshot
 from quiesce_core.snapshot.manifest import decode_manifest
+from quiesce_core.snapshot.origin import build_origin
 from quiesce_core.snapshot.pages import SegmentRow
 
 if TYPE_CHECKING:
@@ -86,7 +88,8 @@ def save_snapshot(
     from quiesce_core.repository.snapshots.snapshot_file import save_snapshot_file
 
     open_databases = _open_in_repository if source.is_direct else _open_through_coordinator
-    with open_databases(source, names) as (databases, source_encrypted):
+    with open_databases(source, names) as (databases, source_encrypted, origin):
+        print_origin(output, origin, None)
         passphrase = passphrase or choose_passphrase(
             source.passphrase_file, plain=plain, source_encrypted=source_encrypted
         )
@@ -102,6 +105,7 @@ def save_snapshot(
         "records": manifest.totals.records,
         "bytes": file_bytes,
         "encrypted": bool(passphrase),
+        "origin": origin,
     }
     encryption = "encrypted with its passphrase" if passphrase else "not encrypted"
     output.print_result(
@@ -151,9 +155,14 @@ def save_new_snapshot(
         raise
 
 
+class _OpenedSnapshot(NamedTuple):
+    databases: list[DatabaseToSave]
+    is_encrypted: bool
+    origin: DataOrigin
+
+
 @contextmanager
-def _open_in_repository(source: Source, names: Sequence[str]) -> Iterator[tuple[list[DatabaseToSave], bool]]:
-    """Yield the databases, and whether their repository is encrypted."""
+def _open_in_repository(source: Source, names: Sequence[str]) -> Iterator[_OpenedSnapshot]:
     from quiesce_core.repository.snapshots.snapshot_file import select_databases_to_save
 
     with DirectRoute(source).open_pinned() as (point, resolved):
@@ -161,12 +170,12 @@ def _open_in_repository(source: Source, names: Sequence[str]) -> Iterator[tuple[
         if not point.manifest.databases:
             raise InvalidRequest(detail=f"snapshot {point.manifest.snapshot_id} contains no databases to save")
         names = names or [database.name for database in point.manifest.databases]
-        yield select_databases_to_save(point, names), point.repository.protection.encrypted
+        origin = build_origin(point.repository.location, point.snapshot)
+        yield _OpenedSnapshot(select_databases_to_save(point, names), point.repository.protection.encrypted, origin)
 
 
 @contextmanager
-def _open_through_coordinator(source: Source, names: Sequence[str]) -> Iterator[tuple[list[DatabaseToSave], bool]]:
-    """Yield the databases, and whether their repository is encrypted."""
+def _open_through_coordinator(source: Source, names: Sequence[str]) -> Iterator[_OpenedSnapshot]:
     from quiesce_core.repository.snapshots.snapshot_file import DatabaseToSave
 
     records = connect_coordinator(source.coordinator).snapshot_records
@@ -183,7 +192,7 @@ def _open_through_coordinator(source: Source, names: Sequence[str]) -> Iterator[
         for name in dict.fromkeys(names or first.snapshot.databases)
     ]
     databases = [DatabaseToSave(decode_manifest(database.manifest), _read_frames(database)) for database in served]
-    yield databases, first.from_encrypted_repository
+    yield _OpenedSnapshot(databases, first.from_encrypted_repository, first.origin.proto)
 
 
 def _open_readable_database(source: Source) -> ServedDatabase:

@@ -26,7 +26,7 @@ from quiesce_cli.terminal.options import cluster_option, find_credentials, get_l
 from quiesce_cli.terminal.orientdb_options import add_option_flags, apply_flags
 from quiesce_cli.terminal.output import Output, StagedProgress, pass_output
 from quiesce_cli.terminal.source.options import add_point_options, add_source_options
-from quiesce_cli.terminal.source.point import OpenedPoint, Source, print_point
+from quiesce_cli.terminal.source.point import OpenedPoint, Source, print_origin
 from quiesce_cli.terminal.source.routes import open_point
 from quiesce_core.base.advanced_option import AdvancedOption
 from quiesce_core.base.paths import is_bucket_address, parse_repository_address
@@ -140,7 +140,7 @@ class _ExportedDatabase:
         if self.past is None:
             return None
         opened = stack.enter_context(open_point(self.past, self.database))
-        print_point(output, opened.point)
+        print_origin(output, opened.origin, opened.point)
         if opened.is_encrypted:
             output.print_message("Warning: the snapshot is encrypted, but the export is not.", unencrypted=True)
         return opened
@@ -190,7 +190,7 @@ def _export_json(
         else:
             report = run_coroutine(source.export_from_cluster(output, export))
     output.print_message("Export of database completed.")
-    _print_export_report(output, report)
+    _print_export_report(output, report, opened)
 
 
 def _export_parquet(
@@ -237,7 +237,7 @@ def _export_parquet(
             "these security classes with --include-class."
         )
     text = "\n".join(map(escape_to_single_line, (summary, *notes)))
-    output.print_result(manifest, text, location=str(destination.location))
+    output.print_result(manifest, text, location=str(destination.location), origin=opened.origin if opened else None)
 
 
 def _list_dataset_notes(dataset: DatasetReport) -> Iterator[str]:
@@ -337,7 +337,7 @@ class ExportProgressPrinter(ExportProgress):
         self._output.print_message(text, cluster=name, records=records)
 
 
-def _print_export_report(output: Output, report: ExportReport) -> None:
+def _print_export_report(output: Output, report: ExportReport, opened: OpenedPoint | None) -> None:
     summary = (
         f"{format_amount(report.records, 'records')} as of log index {report.index}, "
         f"{format_size(report.bytes_out)}, in {report.file or 'standard output'}"
@@ -347,4 +347,4 @@ def _print_export_report(output: Output, report: ExportReport) -> None:
         by_cluster = ", ".join(f"{records:,} of `{name}`" for name, records in report.left_out.items())
         lines.append(f"Not exported: {format_amount(sum(report.left_out.values()), 'records')}, {by_cluster}.")
     lines += [f"Note: {note}." for note in report.notes]
-    output.print_result(report.to_json(), "\n".join(lines))
+    output.print_result(report.to_json(), "\n".join(lines), origin=opened.origin if opened else None)
