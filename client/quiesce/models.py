@@ -10,24 +10,26 @@ from typing import Literal
 
 from quiesce.records import RID
 from quiesce.rpc.conversion import Model
-from quiesce.v1 import audit_pb2
-from quiesce.v1 import backup_job_pb2
-from quiesce.v1 import backups_pb2
-from quiesce.v1 import changes_pb2
-from quiesce.v1 import drill_job_pb2
-from quiesce.v1 import history_pb2
-from quiesce.v1 import jobs_pb2
-from quiesce.v1 import node_pb2
-from quiesce.v1 import orientdb_files_pb2
-from quiesce.v1 import policies_pb2
-from quiesce.v1 import recoveries_pb2
-from quiesce.v1 import recovery_job_pb2
-from quiesce.v1 import recovery_target_pb2
-from quiesce.v1 import retention_pb2
-from quiesce.v1 import snapshot_records_pb2
-from quiesce.v1 import snapshots_pb2
-from quiesce.v1 import standby_pb2
-from quiesce.v1 import users_pb2
+from quiesce.v1 import (
+    audit_pb2,
+    backup_job_pb2,
+    backups_pb2,
+    changes_pb2,
+    drill_job_pb2,
+    history_pb2,
+    jobs_pb2,
+    node_pb2,
+    orientdb_files_pb2,
+    policies_pb2,
+    recoveries_pb2,
+    recovery_job_pb2,
+    recovery_target_pb2,
+    retention_pb2,
+    snapshot_records_pb2,
+    snapshots_pb2,
+    standby_pb2,
+    users_pb2,
+)
 
 
 class ApplyRetentionResponse(Model[retention_pb2.ApplyRetentionResponse], message=retention_pb2.ApplyRetentionResponse):
@@ -119,7 +121,7 @@ class AuditEntry(Model[audit_pb2.AuditEntry], message=audit_pb2.AuditEntry):
             chain.
     """
 
-    chain: Literal['unspecified', 'calls', 'access', 'overflow', 'anonymous']
+    chain: Literal["unspecified", "calls", "access", "overflow", "anonymous"]
     number: int
     previous_hash: str
     time: datetime | None
@@ -192,7 +194,7 @@ class BackupReport(Model[backup_job_pb2.BackupReport], message=backup_job_pb2.Ba
     """
 
     request: CreateBackupRequest | None
-    trigger: Literal['unspecified', 'request', 'schedule', 'coordinator']
+    trigger: Literal["unspecified", "request", "schedule", "coordinator"]
     node_id: int
     epoch: int
     drained: bool
@@ -203,7 +205,7 @@ class BackupReport(Model[backup_job_pb2.BackupReport], message=backup_job_pb2.Ba
     diverged_nodes: list[int]
     failed_nodes: list[int]
     failed_attempts: int
-    publication: Literal['unspecified', 'in doubt', 'done']
+    publication: Literal["unspecified", "in doubt", "done"]
     reread_reason: str
     data_bytes: int
     uploaded_bytes: int
@@ -369,7 +371,7 @@ class CreateBackupRequest(Model[backup_job_pb2.CreateBackupRequest], message=bac
     node_id: int
     lease: timedelta
     rate_limit: int
-    drain: Literal['unspecified', 'auto', 'always', 'never']
+    drain: Literal["unspecified", "auto", "always", "never"]
     cluster_id: str
     create_repository: bool
     full: bool
@@ -491,6 +493,9 @@ class DrillReport(Model[drill_job_pb2.DrillReport], message=drill_job_pb2.DrillR
         assertions: ``list[Assertion]``. Stored with the job but omitted from responses, because a query may contain
             record data.
         content_id: ``str``.
+        at: ``RecoveryTarget | None``. The requested point in time, if any.
+        point: ``ResolvedTarget | None``. The recovery point that `at` or the name of a restore point resolves to. Unset
+            if a snapshot is tested.
         parts: ``list[DrillPart]``. The completed steps, in order.
         records: ``int``.
         bytes_raw: ``int``. Size of the snapshot's pages before compression.
@@ -506,6 +511,8 @@ class DrillReport(Model[drill_job_pb2.DrillReport], message=drill_job_pb2.DrillR
 
     assertions: list[Assertion]
     content_id: str
+    at: RecoveryTarget | None
+    point: ResolvedTarget | None
     parts: list[DrillPart]
     records: int
     bytes_raw: int
@@ -541,7 +548,7 @@ class FileProgress(Model[orientdb_files_pb2.FileProgress], message=orientdb_file
         total: ``int``. For an export, this is an estimate.
     """
 
-    step: Literal['unspecified', 'survey', 'check', 'write']
+    step: Literal["unspecified", "survey", "check", "write"]
     done: int
     total: int
 
@@ -612,7 +619,9 @@ class ImportResponse(Model[orientdb_files_pb2.ImportResponse], message=orientdb_
     report: str | None
 
 
-class ImportSkippedRecord(Model[orientdb_files_pb2.ImportSkippedRecord], message=orientdb_files_pb2.ImportSkippedRecord):
+class ImportSkippedRecord(
+    Model[orientdb_files_pb2.ImportSkippedRecord], message=orientdb_files_pb2.ImportSkippedRecord
+):
     """A record was skipped, because it cannot be imported.
 
     Attributes:
@@ -661,9 +670,9 @@ class Job(Model[jobs_pb2.Job], message=jobs_pb2.Job):
     """
 
     id: str
-    state: Literal['unspecified', 'queued', 'running', 'succeeded', 'failed', 'cancelled']
+    state: Literal["unspecified", "queued", "running", "succeeded", "failed", "cancelled"]
     step: str
-    kind: Literal['unspecified', 'backup', 'recovery', 'drill']
+    kind: Literal["unspecified", "backup", "recovery", "drill"]
     repository: str
     snapshot_id: str
     started: datetime | None
@@ -948,8 +957,10 @@ class NodeStatus(Model[node_pb2.NodeStatus], message=node_pb2.NodeStatus):
     node_id: int
     cluster_id: str
     address: str
-    role: Literal['unspecified', 'follower', 'candidate', 'leader']
-    serving: Literal['unspecified', 'serving', 'draining', 'drained', 'catching up', 'awaiting restore', 'not ready', 'backups only']
+    role: Literal["unspecified", "follower", "candidate", "leader"]
+    serving: Literal[
+        "unspecified", "serving", "draining", "drained", "catching up", "awaiting restore", "not ready", "backups only"
+    ]
     term: int
     leader_id: int
     commit_index: int
@@ -1117,7 +1128,18 @@ class PlannedRecord(Model[recovery_job_pb2.PlannedRecord], message=recovery_job_
 
     id: RID | None
     class_name: str
-    action: Literal['unspecified', 'put back', 'overwrite', 'relink', 'skip', 'omit', 'conflict', 'revert', 'delete', 'written since']
+    action: Literal[
+        "unspecified",
+        "put back",
+        "overwrite",
+        "relink",
+        "skip",
+        "omit",
+        "conflict",
+        "revert",
+        "delete",
+        "written since",
+    ]
     detail: str
     fields: list[FieldChange]
     more_fields: int
@@ -1134,7 +1156,18 @@ class PlannedSchemaChange(Model[recovery_job_pb2.PlannedSchemaChange], message=r
     """
 
     description: str
-    action: Literal['unspecified', 'put back', 'overwrite', 'relink', 'skip', 'omit', 'conflict', 'revert', 'delete', 'written since']
+    action: Literal[
+        "unspecified",
+        "put back",
+        "overwrite",
+        "relink",
+        "skip",
+        "omit",
+        "conflict",
+        "revert",
+        "delete",
+        "written since",
+    ]
     detail: str
 
 
@@ -1188,7 +1221,7 @@ class Policy(Model[policies_pb2.Policy], message=policies_pb2.Policy):
     lease: timedelta
     retention: RetentionRules | None
     drill: Drill | None
-    drain: Literal['unspecified', 'auto', 'always', 'never']
+    drain: Literal["unspecified", "auto", "always", "never"]
     copy_to: list[str]
     assertions: list[Assertion]
     continuous: timedelta
@@ -1220,7 +1253,7 @@ class PolicyChange(Model[policies_pb2.PolicyChange], message=policies_pb2.Policy
             needs `confirm`.
     """
 
-    action: Literal['unspecified', 'created', 'changed', 'unchanged']
+    action: Literal["unspecified", "created", "changed", "unchanged"]
     policy: Policy | None
     previous: PolicySpec | None
     loss: str
@@ -1307,7 +1340,7 @@ class PolicySpec(Model[policies_pb2.PolicySpec], message=policies_pb2.PolicySpec
     lease: timedelta
     retention: RetentionRules | None
     drill: Drill | None
-    drain: Literal['unspecified', 'auto', 'always', 'never']
+    drain: Literal["unspecified", "auto", "always", "never"]
     copy_to: list[str]
     assertions: list[Assertion]
     continuous: timedelta
@@ -1405,7 +1438,7 @@ class RecordVersion(Model[history_pb2.RecordVersion], message=history_pb2.Record
             numbers.
     """
 
-    event: Literal['unspecified', 'found', 'created', 'updated', 'deleted']
+    event: Literal["unspecified", "found", "created", "updated", "deleted"]
     position: str | None
     time: datetime | None
     statement_id: str
@@ -1423,6 +1456,8 @@ class RecoverRequest(Model[recovery_job_pb2.RecoverRequest], message=recovery_jo
         repository: ``str``. A repository name from the coordinator's `repositories` setting, such as `default`. Paths
             and URLs that are not configured there are rejected. If empty, the main repository is used.
         snapshot_id: ``str``. The snapshot to recover from. Defaults to this cluster's newest snapshot.
+        policy: ``str``. Use this policy's repository, unless `repository` is set. Without `at`, the snapshot must
+            belong to the policy, and `latest` is its newest one.
         database: ``str``. The name of the database in the snapshot.
         target_database: ``str``. The name of the target database in the cluster. Defaults to `database`.
         replace: ``bool``. If the target database exists, rename it and put the recovered database in its place. Only
@@ -1456,12 +1491,13 @@ class RecoverRequest(Model[recovery_job_pb2.RecoverRequest], message=recovery_jo
 
     repository: str
     snapshot_id: str
+    policy: str
     database: str
     target_database: str
     replace: bool
     selection: RecoverySelection | None
     undo: UndoSelection | None
-    on_conflict: Literal['unspecified', 'fail', 'skip', 'overwrite']
+    on_conflict: Literal["unspecified", "fail", "skip", "overwrite"]
     allow_steps: bool
     force: bool
     dry_run: bool
@@ -1679,7 +1715,7 @@ class Replication(Model[changes_pb2.Replication], message=changes_pb2.Replicatio
             Lists up to 20, from the preceding hour.
     """
 
-    role: Literal['unspecified', 'primary', 'standby', 'demoted']
+    role: Literal["unspecified", "primary", "standby", "demoted"]
     source: StandbySource | None
     cursor: ArchiveCursor | None
     demoted_at: str | None
@@ -1897,6 +1933,8 @@ class RestorePlan(Model[node_pb2.RestorePlan], message=node_pb2.RestorePlan):
             restored.
         manifest: ``str``. The manifest of the snapshot, without its objects and policy settings.
         protection: ``RepositoryProtection | None``.
+        newer_repository: ``str``. Another repository that contains newer data than the one that is used, if any.
+        newer_repository_end: ``timedelta``. The time up to which that repository reaches.
         omits_later_changes: ``bool``. The snapshot was chosen by its id, although changes may have been archived after
             it.
         finished_node_ids: ``list[int]``. If the restore continues an interrupted one: the nodes that have already
@@ -1913,6 +1951,8 @@ class RestorePlan(Model[node_pb2.RestorePlan], message=node_pb2.RestorePlan):
     point: ResolvedTarget | None
     manifest: str
     protection: RepositoryProtection | None
+    newer_repository: str
+    newer_repository_end: timedelta
     omits_later_changes: bool
     finished_node_ids: list[int]
     standby_promoted: bool
@@ -1975,7 +2015,7 @@ class RestoreProgress(Model[node_pb2.RestoreProgress], message=node_pb2.RestoreP
     records: int
     index_entries: int
     done: bool
-    step: Literal['unspecified', 'load', 'index', 'check', 'copy']
+    step: Literal["unspecified", "load", "index", "check", "copy"]
     records_checked: int
     repository_wait: RepositoryWait | None
     failure: str
@@ -2061,8 +2101,8 @@ class Schedule(Model[policies_pb2.Schedule], message=policies_pb2.Schedule):
     every: timedelta | None
     zone: str
     jitter: timedelta
-    overlap: Literal['unspecified', 'skip', 'wait', 'cancel']
-    missed: Literal['unspecified', 'run once', 'skip']
+    overlap: Literal["unspecified", "skip", "wait", "cancel"]
+    missed: Literal["unspecified", "run once", "skip"]
     retries: int | None
     retry_pause: timedelta
 
@@ -2243,7 +2283,7 @@ class SpaceHolder(Model[node_pb2.SpaceHolder], message=node_pb2.SpaceHolder):
         bytes: ``int``. The approximate number of bytes held. Several holders may share the same bytes.
     """
 
-    kind: Literal['unspecified', 'view', 'backup', 'state transfer']
+    kind: Literal["unspecified", "view", "backup", "state transfer"]
     name: str
     age: timedelta
     bytes: int
@@ -2278,7 +2318,9 @@ class StateChange(Model[node_pb2.StateChange], message=node_pb2.StateChange):
         reason: ``str``.
     """
 
-    state: Literal['unspecified', 'serving', 'draining', 'drained', 'catching up', 'awaiting restore', 'not ready', 'backups only']
+    state: Literal[
+        "unspecified", "serving", "draining", "drained", "catching up", "awaiting restore", "not ready", "backups only"
+    ]
     at: datetime | None
     reason: str
 
@@ -2529,7 +2571,20 @@ class User(Model[users_pb2.User], message=users_pb2.User):
     """
 
     name: str
-    roles: list[Literal['unspecified', 'reader', 'writer', 'developer', 'monitor', 'backup', 'operator', 'admin', 'purger', 'auditor']]
+    roles: list[
+        Literal[
+            "unspecified",
+            "reader",
+            "writer",
+            "developer",
+            "monitor",
+            "backup",
+            "operator",
+            "admin",
+            "purger",
+            "auditor",
+        ]
+    ]
     databases: list[str]
     locked: bool
     created: datetime | None

@@ -258,7 +258,8 @@ class RunningCoordinator:
 
         self._drill_scratch = ScratchDirectory(config.spool_directory, "drill")
         make_cluster = partial(TemporaryCluster, self._drill_scratch, idle_s=self._stall_s)
-        drills = DrillHandler(client, repositories, make_cluster, DrillTimeouts(stall_ms=config.timeouts.stall_ms))
+        drill_timeouts = DrillTimeouts(stall_ms=config.timeouts.stall_ms)
+        drills = DrillHandler(client, repositories, self._statements, make_cluster, drill_timeouts)
 
         handlers = [self._backups, self._recoveries, drills]
         self._jobs = JobManager(

@@ -92,6 +92,7 @@ def restrict_job(job: Job) -> None:
         # A drill does not record its databases, so its policy may be one that the caller must not see.
         hide_texts(job, "policy")
         hide_texts(job.drill.restored_end, "warnings")
+        hide_texts(job.drill.point, "warnings")
     hide_texts(job.error, "message")
     for event in job.events:
         hide_texts(event, "text")

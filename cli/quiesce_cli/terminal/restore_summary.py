@@ -27,6 +27,17 @@ def print_plan(output: Output, plan: RestorePlan, member_count: int) -> None:
             "Warning: this leaves out the changes archived after the snapshot. To include them, use `--at end`."
         )
     print_origin(output, plan.origin, plan.point if plan.HasField("point") else None)
+    if plan.newer_repository:
+        output.print_message(f"Warning: {_describe_newer_repository(plan)}")
+
+
+def _describe_newer_repository(plan: RestorePlan) -> str:
+    name = plan.newer_repository
+    return (
+        f"this repository lags behind repository {name}, which has data up to "
+        f"{format_time(plan.newer_repository_end_ms)}. To restore that data, use "
+        f"`--at end --repository {shlex.quote(name)}`."
+    )
 
 
 def describe_cluster_after_failure(statuses: list[NodeStatus], member_count: int) -> str:
@@ -83,6 +94,7 @@ class RestoreSummary:
             "policies": self._list_policy_names(),
             "left_out": [*self._list_omissions(), *NEVER_INCLUDED.values(), _OWN_FILES],
             "warnings": self._list_warnings(),
+            "newer_repository": self.plan.newer_repository or None,
         }
 
     def format_headline(self) -> str:

@@ -28,6 +28,15 @@ class RestoreNodeUnreachable(NotApplied, status=Status.FAILED_PRECONDITION, exit
     )
 
 
+class RepositoryChoiceRequired(NotApplied, status=Status.FAILED_PRECONDITION):
+    """A restore cannot use a repository that may contain newer data than the others."""
+
+    template = (
+        "Nothing was restored, because repository {repository} may contain newer data, but cannot be used. {cause} To "
+        "restore without that data, choose {choices}. Keep any other options."
+    )
+
+
 class RestoreIncomplete(QuiesceError, status=Status.ABORTED, exit_code=ExitCode.UNAVAILABLE):
     """A restore stopped partway. Run it again to finish it."""
 

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from quiesce.v1 import recovery_target_pb2 as quiesce_dot_v1_dot_recovery__target__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1aquiesce/v1/drill_job.proto\x12\nquiesce.v1\x1a quiesce/v1/recovery_target.proto\"\xd2\x02\n\x0b\x44rillReport\x12)\n\nassertions\x18\x01 \x03(\x0b\x32\x15.quiesce.v1.Assertion\x12\x12\n\ncontent_id\x18\x02 \x01(\t\x12$\n\x05parts\x18\t \x03(\x0b\x32\x15.quiesce.v1.DrillPart\x12\x0f\n\x07records\x18\n \x01(\x04\x12\x11\n\tbytes_raw\x18\x0b \x01(\x04\x12\x15\n\rindex_entries\x18\x0c \x01(\x04\x12\r\n\x05links\x18\r \x01(\x04\x12\x16\n\x0e\x64\x61ngling_links\x18\x0e \x01(\x04\x12 \n\x17proven_from_snapshot_id\x18\xe6\x01 \x01(\t\x12\x31\n\x0crestored_end\x18\xe7\x01 \x01(\x0b\x32\x1a.quiesce.v1.ResolvedTarget\x12\'\n\x06origin\x18\xc0\x02 \x01(\x0b\x32\x16.quiesce.v1.DataOrigin\"*\n\tDrillPart\x12\x0c\n\x04step\x18\x01 \x01(\t\x12\x0f\n\x07took_ms\x18\x02 \x01(\x04\",\n\tAssertion\x12\x10\n\x08\x64\x61tabase\x18\x01 \x01(\t\x12\r\n\x05query\x18\x02 \x01(\tB?\n\nquiesce.v1B\rDrillJobProtoP\x01Z example.com/quiesce/v1;quiescev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1aquiesce/v1/drill_job.proto\x12\nquiesce.v1\x1a quiesce/v1/recovery_target.proto\"\xa7\x03\n\x0b\x44rillReport\x12)\n\nassertions\x18\x01 \x03(\x0b\x32\x15.quiesce.v1.Assertion\x12\x12\n\ncontent_id\x18\x02 \x01(\t\x12\'\n\x02\x61t\x18\xb6\x02 \x01(\x0b\x32\x1a.quiesce.v1.RecoveryTarget\x12*\n\x05point\x18\xb7\x02 \x01(\x0b\x32\x1a.quiesce.v1.ResolvedTarget\x12$\n\x05parts\x18\t \x03(\x0b\x32\x15.quiesce.v1.DrillPart\x12\x0f\n\x07records\x18\n \x01(\x04\x12\x11\n\tbytes_raw\x18\x0b \x01(\x04\x12\x15\n\rindex_entries\x18\x0c \x01(\x04\x12\r\n\x05links\x18\r \x01(\x04\x12\x16\n\x0e\x64\x61ngling_links\x18\x0e \x01(\x04\x12 \n\x17proven_from_snapshot_id\x18\xe6\x01 \x01(\t\x12\x31\n\x0crestored_end\x18\xe7\x01 \x01(\x0b\x32\x1a.quiesce.v1.ResolvedTarget\x12\'\n\x06origin\x18\xc0\x02 \x01(\x0b\x32\x16.quiesce.v1.DataOrigin\"*\n\tDrillPart\x12\x0c\n\x04step\x18\x01 \x01(\t\x12\x0f\n\x07took_ms\x18\x02 \x01(\x04\",\n\tAssertion\x12\x10\n\x08\x64\x61tabase\x18\x01 \x01(\t\x12\r\n\x05query\x18\x02 \x01(\tB?\n\nquiesce.v1B\rDrillJobProtoP\x01Z example.com/quiesce/v1;quiescev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,9 +34,9 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\nquiesce.v1B\rDrillJobProtoP\001Z example.com/quiesce/v1;quiescev1'
   _globals['_DRILLREPORT']._serialized_start=77
-  _globals['_DRILLREPORT']._serialized_end=415
-  _globals['_DRILLPART']._serialized_start=417
-  _globals['_DRILLPART']._serialized_end=459
-  _globals['_ASSERTION']._serialized_start=461
-  _globals['_ASSERTION']._serialized_end=505
+  _globals['_DRILLREPORT']._serialized_end=500
+  _globals['_DRILLPART']._serialized_start=502
+  _globals['_DRILLPART']._serialized_end=544
+  _globals['_ASSERTION']._serialized_start=546
+  _globals['_ASSERTION']._serialized_end=590
 # @@protoc_insertion_point(module_scope)

@@ -29,6 +29,8 @@ class DrillReport(_message.Message):
 
     ASSERTIONS_FIELD_NUMBER: _builtins.int
     CONTENT_ID_FIELD_NUMBER: _builtins.int
+    AT_FIELD_NUMBER: _builtins.int
+    POINT_FIELD_NUMBER: _builtins.int
     PARTS_FIELD_NUMBER: _builtins.int
     RECORDS_FIELD_NUMBER: _builtins.int
     BYTES_RAW_FIELD_NUMBER: _builtins.int
@@ -54,6 +56,14 @@ class DrillReport(_message.Message):
         """Stored with the job but omitted from responses, because a query may contain record data."""
 
     @_builtins.property
+    def at(self) -> _recovery_target_pb2.RecoveryTarget:
+        """The requested point in time, if any."""
+
+    @_builtins.property
+    def point(self) -> _recovery_target_pb2.ResolvedTarget:
+        """The recovery point that `at` or the name of a restore point resolves to. Unset if a snapshot is tested."""
+
+    @_builtins.property
     def parts(self) -> _containers.RepeatedCompositeFieldContainer[Global___DrillPart]:
         """The completed steps, in order."""
 
@@ -70,6 +80,8 @@ class DrillReport(_message.Message):
         *,
         assertions: _abc.Iterable[Global___Assertion] | None = ...,
         content_id: _builtins.str = ...,
+        at: _recovery_target_pb2.RecoveryTarget | None = ...,
+        point: _recovery_target_pb2.ResolvedTarget | None = ...,
         parts: _abc.Iterable[Global___DrillPart] | None = ...,
         records: _builtins.int = ...,
         bytes_raw: _builtins.int = ...,
@@ -80,9 +92,9 @@ class DrillReport(_message.Message):
         restored_end: _recovery_target_pb2.ResolvedTarget | None = ...,
         origin: _recovery_target_pb2.DataOrigin | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["origin", b"origin", "restored_end", b"restored_end"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "origin", b"origin", "point", b"point", "restored_end", b"restored_end"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["assertions", b"assertions", "bytes_raw", b"bytes_raw", "content_id", b"content_id", "dangling_links", b"dangling_links", "index_entries", b"index_entries", "links", b"links", "origin", b"origin", "parts", b"parts", "proven_from_snapshot_id", b"proven_from_snapshot_id", "records", b"records", "restored_end", b"restored_end"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assertions", b"assertions", "at", b"at", "bytes_raw", b"bytes_raw", "content_id", b"content_id", "dangling_links", b"dangling_links", "index_entries", b"index_entries", "links", b"links", "origin", b"origin", "parts", b"parts", "point", b"point", "proven_from_snapshot_id", b"proven_from_snapshot_id", "records", b"records", "restored_end", b"restored_end"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

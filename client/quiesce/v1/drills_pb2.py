@@ -25,9 +25,10 @@ _sym_db = _symbol_database.Default()
 from quiesce.v1 import access_pb2 as quiesce_dot_v1_dot_access__pb2
 from quiesce.v1 import drill_job_pb2 as quiesce_dot_v1_dot_drill__job__pb2
 from quiesce.v1 import jobs_pb2 as quiesce_dot_v1_dot_jobs__pb2
+from quiesce.v1 import recovery_target_pb2 as quiesce_dot_v1_dot_recovery__target__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quiesce/v1/drills.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x1aquiesce/v1/drill_job.proto\x1a\x15quiesce/v1/jobs.proto\"\x8a\x01\n\x0fRunDrillRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\x0e\n\x06policy\x18\x03 \x01(\t\x12*\n\nassertions\x18\xb4\x01 \x03(\x0b\x32\x15.quiesce.v1.Assertion\x12\x12\n\nrequest_id\x18\x04 \x01(\t2M\n\x06\x44rills\x12\x43\n\x03Run\x12\x1b.quiesce.v1.RunDrillRequest\x1a\x17.quiesce.v1.JobProgress\"\x04\xc8\xa5\x19\x07\x30\x01\x42=\n\nquiesce.v1B\x0b\x44rillsProtoP\x01Z example.com/quiesce/v1;quiescev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quiesce/v1/drills.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x1aquiesce/v1/drill_job.proto\x1a\x15quiesce/v1/jobs.proto\x1a quiesce/v1/recovery_target.proto\"\xb3\x01\n\x0fRunDrillRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\x0e\n\x06policy\x18\x03 \x01(\t\x12*\n\nassertions\x18\xb4\x01 \x03(\x0b\x32\x15.quiesce.v1.Assertion\x12\x12\n\nrequest_id\x18\x04 \x01(\t\x12\'\n\x02\x61t\x18\xb6\x02 \x01(\x0b\x32\x1a.quiesce.v1.RecoveryTarget2M\n\x06\x44rills\x12\x43\n\x03Run\x12\x1b.quiesce.v1.RunDrillRequest\x1a\x17.quiesce.v1.JobProgress\"\x04\xc8\xa5\x19\x07\x30\x01\x42=\n\nquiesce.v1B\x0b\x44rillsProtoP\x01Z example.com/quiesce/v1;quiescev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -37,8 +38,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._serialized_options = b'\n\nquiesce.v1B\013DrillsProtoP\001Z example.com/quiesce/v1;quiescev1'
   _globals['_DRILLS'].methods_by_name['Run']._loaded_options = None
   _globals['_DRILLS'].methods_by_name['Run']._serialized_options = b'\310\245\031\007'
-  _globals['_RUNDRILLREQUEST']._serialized_start=116
-  _globals['_RUNDRILLREQUEST']._serialized_end=254
-  _globals['_DRILLS']._serialized_start=256
-  _globals['_DRILLS']._serialized_end=333
+  _globals['_RUNDRILLREQUEST']._serialized_start=150
+  _globals['_RUNDRILLREQUEST']._serialized_end=329
+  _globals['_DRILLS']._serialized_start=331
+  _globals['_DRILLS']._serialized_end=408
 # @@protoc_insertion_point(module_scope)

@@ -8,6 +8,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from quiesce.v1 import drill_job_pb2 as _drill_job_pb2
+from quiesce.v1 import recovery_target_pb2 as _recovery_target_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -28,6 +29,7 @@ class RunDrillRequest(_message.Message):
     POLICY_FIELD_NUMBER: _builtins.int
     ASSERTIONS_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
+    AT_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     """A repository name from the coordinator's `repositories` setting, such as `default`. Paths and URLs that are not
     configured there are rejected. If empty, the main repository is used.
@@ -44,6 +46,12 @@ class RunDrillRequest(_message.Message):
     def assertions(self) -> _containers.RepeatedCompositeFieldContainer[_drill_job_pb2.Assertion]:
         """Each assertion requires RIGHT_READ on its database. Cannot be combined with `policy`, which defines its own."""
 
+    @_builtins.property
+    def at(self) -> _recovery_target_pb2.RecoveryTarget:
+        """Test this point in time instead of a snapshot. With `policy`, the drill uses the policy's repository and
+        assertions, but its result is not recorded for the policy.
+        """
+
     def __init__(
         self,
         *,
@@ -52,10 +60,11 @@ class RunDrillRequest(_message.Message):
         policy: _builtins.str = ...,
         assertions: _abc.Iterable[_drill_job_pb2.Assertion] | None = ...,
         request_id: _builtins.str = ...,
+        at: _recovery_target_pb2.RecoveryTarget | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["assertions", b"assertions", "policy", b"policy", "repository", b"repository", "request_id", b"request_id", "snapshot_id", b"snapshot_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assertions", b"assertions", "at", b"at", "policy", b"policy", "repository", b"repository", "request_id", b"request_id", "snapshot_id", b"snapshot_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

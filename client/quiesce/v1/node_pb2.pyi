@@ -1799,6 +1799,8 @@ class RestorePlan(_message.Message):
     POINT_FIELD_NUMBER: _builtins.int
     MANIFEST_FIELD_NUMBER: _builtins.int
     PROTECTION_FIELD_NUMBER: _builtins.int
+    NEWER_REPOSITORY_FIELD_NUMBER: _builtins.int
+    NEWER_REPOSITORY_END_MS_FIELD_NUMBER: _builtins.int
     OMITS_LATER_CHANGES_FIELD_NUMBER: _builtins.int
     FINISHED_NODE_IDS_FIELD_NUMBER: _builtins.int
     STANDBY_PROMOTED_FIELD_NUMBER: _builtins.int
@@ -1813,6 +1815,10 @@ class RestorePlan(_message.Message):
     """The snapshot that the nodes load."""
     manifest: _builtins.bytes
     """The manifest of the snapshot, without its objects and policy settings."""
+    newer_repository: _builtins.str
+    """Another repository that contains newer data than the one that is used, if any."""
+    newer_repository_end_ms: _builtins.int
+    """The time up to which that repository reaches, in Unix milliseconds."""
     omits_later_changes: _builtins.bool
     """The snapshot was chosen by its id, although changes may have been archived after it."""
     standby_promoted: _builtins.bool
@@ -1842,6 +1848,8 @@ class RestorePlan(_message.Message):
         point: _recovery_target_pb2.ResolvedTarget | None = ...,
         manifest: _builtins.bytes = ...,
         protection: Global___RepositoryProtection | None = ...,
+        newer_repository: _builtins.str = ...,
+        newer_repository_end_ms: _builtins.int = ...,
         omits_later_changes: _builtins.bool = ...,
         finished_node_ids: _abc.Iterable[_builtins.int] | None = ...,
         standby_promoted: _builtins.bool = ...,
@@ -1851,7 +1859,7 @@ class RestorePlan(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["origin", b"origin", "point", b"point", "protection", b"protection", "revoked_access", b"revoked_access"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["finished_node_ids", b"finished_node_ids", "manifest", b"manifest", "omits_later_changes", b"omits_later_changes", "origin", b"origin", "point", b"point", "point_manifest", b"point_manifest", "protection", b"protection", "revoked_access", b"revoked_access", "snapshot_id", b"snapshot_id", "staging", b"staging", "standby_promoted", b"standby_promoted", "with_users", b"with_users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["finished_node_ids", b"finished_node_ids", "manifest", b"manifest", "newer_repository", b"newer_repository", "newer_repository_end_ms", b"newer_repository_end_ms", "omits_later_changes", b"omits_later_changes", "origin", b"origin", "point", b"point", "point_manifest", b"point_manifest", "protection", b"protection", "revoked_access", b"revoked_access", "snapshot_id", b"snapshot_id", "staging", b"staging", "standby_promoted", b"standby_promoted", "with_users", b"with_users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

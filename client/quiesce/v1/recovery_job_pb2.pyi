@@ -113,6 +113,7 @@ class RecoverRequest(_message.Message):
 
     REPOSITORY_FIELD_NUMBER: _builtins.int
     SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
+    POLICY_FIELD_NUMBER: _builtins.int
     DATABASE_FIELD_NUMBER: _builtins.int
     TARGET_DATABASE_FIELD_NUMBER: _builtins.int
     REPLACE_FIELD_NUMBER: _builtins.int
@@ -137,6 +138,10 @@ class RecoverRequest(_message.Message):
     """
     snapshot_id: _builtins.str
     """The snapshot to recover from. Defaults to this cluster's newest snapshot."""
+    policy: _builtins.str
+    """Use this policy's repository, unless `repository` is set. Without `at`, the snapshot must belong to the policy, and
+    `latest` is its newest one.
+    """
     database: _builtins.str
     """The name of the database in the snapshot."""
     target_database: _builtins.str
@@ -192,6 +197,7 @@ class RecoverRequest(_message.Message):
         *,
         repository: _builtins.str = ...,
         snapshot_id: _builtins.str = ...,
+        policy: _builtins.str = ...,
         database: _builtins.str = ...,
         target_database: _builtins.str = ...,
         replace: _builtins.bool = ...,
@@ -213,7 +219,7 @@ class RecoverRequest(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "point", b"point", "selection", b"selection", "undo", b"undo"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_steps", b"allow_steps", "at", b"at", "change_limit", b"change_limit", "database", b"database", "dry_run", b"dry_run", "expected_cluster_id", b"expected_cluster_id", "force", b"force", "max_response_bytes", b"max_response_bytes", "on_conflict", b"on_conflict", "point", b"point", "protects_later_writes", b"protects_later_writes", "replace", b"replace", "repository", b"repository", "request_id", b"request_id", "selection", b"selection", "snapshot_id", b"snapshot_id", "source_cluster", b"source_cluster", "target_database", b"target_database", "undo", b"undo", "upload_id", b"upload_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_steps", b"allow_steps", "at", b"at", "change_limit", b"change_limit", "database", b"database", "dry_run", b"dry_run", "expected_cluster_id", b"expected_cluster_id", "force", b"force", "max_response_bytes", b"max_response_bytes", "on_conflict", b"on_conflict", "point", b"point", "policy", b"policy", "protects_later_writes", b"protects_later_writes", "replace", b"replace", "repository", b"repository", "request_id", b"request_id", "selection", b"selection", "snapshot_id", b"snapshot_id", "source_cluster", b"source_cluster", "target_database", b"target_database", "undo", b"undo", "upload_id", b"upload_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

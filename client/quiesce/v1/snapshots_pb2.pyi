@@ -270,6 +270,7 @@ class ListSnapshotsRequest(_message.Message):
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     LABEL_FIELD_NUMBER: _builtins.int
+    POLICY_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     max_response_bytes: _builtins.int
     """The maximum response size in bytes. Defaults to 4 MiB."""
@@ -277,6 +278,10 @@ class ListSnapshotsRequest(_message.Message):
     """To get the next page, pass `next_page_token` from the previous response. Keep the other fields unchanged."""
     label: _builtins.str
     """Return only the snapshots with this label."""
+    policy: _builtins.str
+    """Return only the snapshots of this policy, and damaged ones, whose policy is unknown. If `repository` is empty, the
+    policy's repository is used.
+    """
     def __init__(
         self,
         *,
@@ -284,10 +289,11 @@ class ListSnapshotsRequest(_message.Message):
         max_response_bytes: _builtins.int = ...,
         page_token: _builtins.str = ...,
         label: _builtins.str = ...,
+        policy: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["label", b"label", "max_response_bytes", b"max_response_bytes", "page_token", b"page_token", "repository", b"repository"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["label", b"label", "max_response_bytes", b"max_response_bytes", "page_token", b"page_token", "policy", b"policy", "repository", b"repository"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -586,7 +592,11 @@ class RestoreSnapshotRequest(_message.Message):
     STANDBY_FIELD_NUMBER: _builtins.int
     AT_FIELD_NUMBER: _builtins.int
     SOURCE_CLUSTER_FIELD_NUMBER: _builtins.int
+    POLICY_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
+    """If empty, all configured repositories are compared, and the one that reaches furthest is used. If one of them
+    cannot be read, the call fails with REPOSITORY_CHOICE_REQUIRED.
+    """
     snapshot_id: _builtins.str
     staging: _builtins.bool
     """Create a staging cluster: omit the users, and reject nodes that trust a certificate authority of the source
@@ -598,6 +608,10 @@ class RestoreSnapshotRequest(_message.Message):
     """
     source_cluster: _builtins.str
     """As in GetSnapshotRequest."""
+    policy: _builtins.str
+    """Use only the repositories with snapshots of this policy. Without `at`, `latest` is the policy's newest snapshot.
+    `snapshot_id` may then be empty, which means `latest`, and which coordinators before 0.8.0 reject.
+    """
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[_node_pb2.Member]:
         """Ids and addresses of the nodes that will form the new cluster."""
@@ -621,10 +635,11 @@ class RestoreSnapshotRequest(_message.Message):
         standby: _builtins.bool = ...,
         at: _recovery_target_pb2.RecoveryTarget | None = ...,
         source_cluster: _builtins.str = ...,
+        policy: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "exclusions", b"exclusions"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "exclusions", b"exclusions", "members", b"members", "repository", b"repository", "snapshot_id", b"snapshot_id", "source_cluster", b"source_cluster", "staging", b"staging", "standby", b"standby"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "exclusions", b"exclusions", "members", b"members", "policy", b"policy", "repository", b"repository", "snapshot_id", b"snapshot_id", "source_cluster", b"source_cluster", "staging", b"staging", "standby", b"standby"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -164,8 +164,12 @@ class DrillsService(drills_pb2_grpc.DrillsServicer):
                 raise InvalidRequest(
                     detail="assertions cannot be specified together with a policy, which defines its own"
                 )
-            drill_id = await self._scheduler.start_manual_drill(request.policy)
-            job_id = await self._wait_for_start(drill_id)
+            if request.HasField("at"):
+                # The policy's status is about its newest snapshot, so the scheduler does not track this drill.
+                request.MergeFrom(await self._scheduler.build_drill_request(request.policy))
+                job_id = await self._jobs.start(build_drill_job(request, get_caller_name()))
+            else:
+                job_id = await self._wait_for_start(await self._scheduler.start_manual_drill(request.policy))
         else:
             # Reject invalid assertions before the job is created.
             assertions_from_messages(request.assertions)

@@ -2,7 +2,7 @@
 
 The main repository is the one that currently receives the backups. That is usually `default`, but after a failover
 `default` may have been lost with the primary site. Commands must then keep working without an extra option or a
-configuration change.
+configuration change. A request with a policy gets that policy's repository, and a restore compares all repositories.
 """
 
 import asyncio
@@ -14,11 +14,12 @@ from typing import Any
 from quiesce.durations import PROBE_TIMEOUT_S
 from quiesce.errors import QuiesceError
 from quiesce.v1.backup_job_pb2 import CreateBackupRequest
+from quiesce.v1.changes_pb2 import Replication
 from quiesce.v1.drills_pb2 import RunDrillRequest
 from quiesce.v1.recovery_job_pb2 import RecoverRequest
-from quiesce.v1.snapshots_pb2 import ListRepositoriesRequest
+from quiesce.v1.snapshots_pb2 import ListRepositoriesRequest, ListSnapshotsRequest, RestoreSnapshotRequest
 from quiesce_coordinator.health.monitor import HealthMonitor
-from quiesce_coordinator.scheduling.policies import choose_main_repository
+from quiesce_coordinator.scheduling.policies import BackupPolicy, choose_main_repository, choose_policy_repository
 from quiesce_coordinator.upkeep.queue import UpkeepContext
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.server.admission import RequestHook
@@ -47,13 +48,17 @@ class MainRepository:
     async def _complete_request(self, max_age_s: float, request: Any) -> None:
         if not _means_main_repository(request):
             return
+        if isinstance(request, RecoverRequest | ListSnapshotsRequest) and request.policy:
+            policies, replication = await self._load_state()
+            request.repository = choose_policy_repository(request.policy, policies, replication)
+            return
         if time.monotonic() - self._chosen_s >= max_age_s:
-            self._name = await self._choose_name()
+            self._name = choose_main_repository(*await self._load_state())
             self._chosen_s = time.monotonic()
         if self._name != DEFAULT_REPOSITORY:
             request.repository = self._name
 
-    async def _choose_name(self) -> str:
+    async def _load_state(self) -> tuple[list[BackupPolicy], Replication]:
         try:
             async with asyncio.timeout(PROBE_TIMEOUT_S):
                 policies = await self._context.policies.load_policies()
@@ -61,7 +66,7 @@ class MainRepository:
         except QuiesceError, TimeoutError:
             policies = list(self._monitor.state.policies or ())
             replication = self._monitor.state.replication
-        return choose_main_repository(policies, replication)
+        return policies, replication
 
 
 def _means_main_repository(request: object) -> bool:
@@ -69,7 +74,9 @@ def _means_main_repository(request: object) -> bool:
 
     An empty value can also mean all repositories, an uploaded file, or the repository of a policy.
     """
-    if getattr(request, "repository", None) != "" or isinstance(request, ListRepositoriesRequest):
+    if getattr(request, "repository", None) != "" or isinstance(
+        request, ListRepositoriesRequest | RestoreSnapshotRequest
+    ):
         return False
     if isinstance(request, RecoverRequest):
         return not request.upload_id

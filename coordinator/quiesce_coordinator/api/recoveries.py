@@ -40,7 +40,7 @@ from quiesce_core.server.calls import Context
 
 RECOVERIES_SERVICE = recoveries_pb2.DESCRIPTOR.services_by_name["Recoveries"].full_name
 _FIELDS_NOT_ALLOWED_IN_UNDO = frozenset(
-    ("snapshot_id", "target_database", "replace", "selection", "source_cluster", "upload_id", "at")
+    ("snapshot_id", "target_database", "replace", "selection", "source_cluster", "policy", "upload_id", "at")
 )
 
 
@@ -162,10 +162,10 @@ def _validate_request(request: RecoverRequest) -> None:
 
     if SYSTEM in (request.database, request.target_database):
         raise InvalidRequest(detail=f"database `{SYSTEM}` is reserved for the coordinators and cannot be recovered")
-    if request.upload_id and (request.repository or request.source_cluster or request.HasField("at")):
+    if request.upload_id and (request.repository or request.policy or request.source_cluster or request.HasField("at")):
         raise InvalidRequest(
             detail="a snapshot file contains a single snapshot, so it cannot be combined with a repository, "
-            "a source cluster or a recovery target"
+            "a policy, a source cluster or a recovery target"
         )
     if request.on_conflict not in OnConflict.values():
         raise InvalidRequest(detail=f"unknown `on_conflict` value {request.on_conflict}")

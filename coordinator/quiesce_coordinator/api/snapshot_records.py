@@ -53,6 +53,7 @@ from quiesce_coordinator.scheduling.policies import find_continuous_policy
 from quiesce_coordinator.scheduling.store import PolicyStore
 from quiesce_core.repository import Repository
 from quiesce_core.repository.maintenance.summary import summarise_for_reader
+from quiesce_core.repository.snapshots.choice import PointRequest
 from quiesce_core.repository.snapshots.names import SnapshotFilter, accept_any_snapshot
 from quiesce_core.repository.snapshots.pack_reads import Segment
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint, SnapshotDatabase
@@ -172,18 +173,25 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         repository = self._repositories.get(request.repository)
         lineage = await self._fetch_lineage()
         require_snapshot_id(request.snapshot_id)
-        is_visible = _build_visibility_filter(lineage)
-        find_point = partial(self._statements.find_point, repository, request, lineage, is_visible)
-        manifest, point = await self._run_for_caller(repository, find_point)
+        wanted = PointRequest(
+            request.snapshot_id,
+            request.at if request.HasField("at") else None,
+            request.source_cluster,
+            database=request.database,
+            lineage=lineage,
+            is_visible=_build_visibility_filter(lineage),
+        )
+        chosen = await self._run_for_caller(repository, partial(self._statements.choose_point, repository, wanted))
+        point = chosen.point
         # The request may specify `latest` or a label, which must be resolved only once.
-        request.snapshot_id = manifest.snapshot_id
+        request.snapshot_id = chosen.snapshot.snapshot_id
         caller = CALLER.get()
 
         def build_response(opened: _OpenDatabase, closed: SecurityClasses) -> messages.OpenSnapshotDatabaseResponse:
             return messages.OpenSnapshotDatabaseResponse(
                 snapshot=_describe_snapshot(opened.point.manifest, caller),
                 point=point,
-                origin=build_origin(repository.name, manifest, point),
+                origin=build_origin(repository.name, chosen.snapshot, point),
                 database=closed.close_definition(copy.deepcopy(opened.database.definition)),
                 manifest=encode_manifest(reduce_manifest(opened.point.manifest, request.database)),
                 from_encrypted_repository=opened.point.repository.protection.encrypted,

@@ -7,7 +7,7 @@ import asyncio
 import contextlib
 import copy
 from collections.abc import AsyncIterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 import msgspec
@@ -19,7 +19,6 @@ from quiesce.errors import (
     DamagedObject,
     InvalidRequest,
     LastSnapshot,
-    NotASnapshot,
     QuiesceError,
     RestoreNodeUnreachable,
     SeveralClusters,
@@ -59,9 +58,15 @@ from quiesce_coordinator.visibility import (
 from quiesce_core.repository import Repository, markers
 from quiesce_core.repository.maintenance.summary import read_snapshot_details
 from quiesce_core.repository.removal import pin_snapshot, read_pin_reasons, remove_for_operator, unpin_snapshot
+from quiesce_core.repository.snapshots.choice import choose_point
 from quiesce_core.repository.snapshots.names import find_snapshot
 from quiesce_core.repository.snapshots.restore_check import check_restorable
-from quiesce_core.repository.snapshots.restore_plan import PlannedRestore, encode_description, plan_restore
+from quiesce_core.repository.snapshots.restore_plan import (
+    PlannedRestore,
+    build_point_request,
+    encode_description,
+    plan_restore,
+)
 from quiesce_core.repository.storage.link import get_link
 from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.server.access import CALLER, require_right
@@ -92,7 +97,6 @@ class _PreparedRestore:
 
     def describe_plan(self) -> node_pb2.RestorePlan:
         message = self.plan.to_message()
-        message.origin.repository = self.repository.name
         message.finished_node_ids.extend(sorted(self.survey.finished_ids))
         message.standby_promoted = self.survey.is_promoted
         return message
@@ -130,7 +134,12 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
         repository = self._repositories.get(request.repository)
         summaries = await repository.list_snapshots()
         missing = self._monitor.list_missing(repository.location, {summary.id for summary in summaries})
-        matches = [summary for summary in missing + summaries if request.label in ("", summary.label)]
+        matches = missing + summaries
+        if request.policy:
+            if not any(summary.policy == request.policy and is_snapshot_visible(summary) for summary in matches):
+                await find_visible_policy(self._policies, request.policy)
+            matches = [summary for summary in matches if summary.policy == request.policy or summary.damage]
+        matches = [summary for summary in matches if request.label in ("", summary.label)]
         visible = map(restrict_snapshot, filter(is_snapshot_visible, matches))
         page_items, token = paginate(request, visible, lambda summary: summary.id)
         return snapshots_pb2.ListSnapshotsResponse(snapshots=page_items, next_page_token=token)
@@ -248,19 +257,24 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
         The nodes are asked first, because an earlier restore that some of them finished determines the recovery point.
         `choose_node_request` raises RestoreDiffers if the caller insists on other data.
         """
-        repository = self._repositories.get(request.repository)
+        if request.repository:
+            request.repository = self._repositories.get(request.repository).name
+        if request.policy and not request.snapshot_id:
+            request.snapshot_id = LATEST
         require_snapshot_id(request.snapshot_id)
+        run_on_all = partial(self._repositories.run_on_all, request.repository)
         check_members(request.members)
         try:
             survey = await _survey_restore_nodes(request)
         except RestoreNodeUnreachable:
             # Callers wait for nodes that are still starting, which is pointless if there is nothing to restore.
-            with contextlib.suppress(SeveralClusters, DamagedObject, NotASnapshot):
-                await repository.find_manifest(request.snapshot_id, request.source_cluster)
+            with contextlib.suppress(SeveralClusters, DamagedObject):
+                await run_on_all(partial(choose_point, request=replace(build_point_request(request), target=None)))
             raise
-        plan = await repository.run(
+        plan = await run_on_all(
             lambda opened: plan_restore(opened, request, nodes=survey.waiting.values(), earlier=survey.earlier_request)
         )
+        repository = self._repositories.get(plan.repository_name)
         node_request = choose_node_request(build_node_request(plan, repository, request), survey)
         return _PreparedRestore(repository, plan, survey, node_request)
 

@@ -62,6 +62,7 @@ from quiesce_core.repository.maintenance.summary import (
 )
 from quiesce_core.repository.removal import pin_while_reading
 from quiesce_core.repository.snapshots.check import Depth, check_repository
+from quiesce_core.repository.snapshots.copies import RepositorySource
 from quiesce_core.repository.snapshots.names import SnapshotFilter, accept_any_snapshot, find_snapshot, find_snapshot_id
 from quiesce_core.repository.storage.gateway import limit_retries
 from quiesce_core.repository.storage.link import get_link
@@ -158,6 +159,18 @@ class Repositories:
     def get(self, name: str) -> RepositoryHandle:
         """Return a handle for a repository name or address; see `resolve_repository`. Raises UnknownRepository."""
         return RepositoryHandle(self, resolve_repository(name, self.configured))
+
+    async def run_on_all[Result](
+        self, first_name: str, call: Callable[[dict[str, RepositorySource]], Result]
+    ) -> Result:
+        """Run `call` in a thread of one repository. It receives a function that opens each repository, by name.
+
+        The repository `first_name`, if set, comes first. Several names for one address are reduced to the first name.
+        """
+        await self.known.refresh()
+        names = [name for name in (first_name, *self.configured) if name] or [DEFAULT_REPOSITORY]
+        handles = list(map(self.get, names))
+        return await handles[0].run_blocking(partial(call, {handle.name: handle.open for handle in handles}))
 
     async def list_statuses(
         self, names: Iterable[str], copy_routes: Collection[tuple[str, str]]
@@ -276,6 +289,10 @@ class RepositoryHandle:
         wait = get_link(self.location).find_wait(hang_s=self._owner.stall_s)
         if wait is not None and wait.is_overdue:
             raise RepositoryStalled(repository=self.location, seconds=f"{self._owner.stall_s:g}")
+
+    def open(self) -> Repository:
+        """Open the repository (blocking), and check its protection."""
+        return self._open(self.expected_protection)
 
     def _open(
         self, expected: Protection, *, create: bool = False, on_progress: Callable[[], None] = lambda: None

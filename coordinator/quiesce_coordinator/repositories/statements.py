@@ -9,6 +9,7 @@ import contextlib
 import threading
 import time
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 
 from quiesce.durations import POLL_S
 from quiesce.errors import (
@@ -32,7 +33,6 @@ from quiesce.v1.changes_pb2 import CLUSTER_ROLE_STANDBY, Change, ChangeLogStatus
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse
 from quiesce.v1.recovery_job_pb2 import ArchiveRange, RecoverRequest
 from quiesce.v1.recovery_target_pb2 import ResolvedTarget
-from quiesce.v1.snapshot_records_pb2 import OpenSnapshotDatabaseRequest
 from quiesce_coordinator.cluster_state.change_log import fetch_change_log, is_unchanged_since_promotion
 from quiesce_coordinator.repositories.access import RepositoryHandle
 from quiesce_coordinator.repositories.archiver_link import ArchiverLink
@@ -48,14 +48,13 @@ from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.history import ClusterHistory, open_history
 from quiesce_core.repository.archive.search import MAX_STATEMENT_PAUSE_MS
 from quiesce_core.repository.archive.window import compute_window
-from quiesce_core.repository.snapshots.names import SnapshotFilter, accept_any_snapshot, resolve_name
-from quiesce_core.repository.snapshots.targets import find_point, resolve_position
+from quiesce_core.repository.snapshots.choice import ChosenPoint, PointRequest, choose_point_in
+from quiesce_core.repository.snapshots.names import SnapshotFilter, resolve_name
+from quiesce_core.repository.snapshots.targets import resolve_position
 from quiesce_core.repository.storage.gateway import ReadAbandoned
 from quiesce_core.server.access import CALLER, get_caller_grant, has_right
 from quiesce_core.server.calls import get_caller_timeout_s
 from quiesce_core.server.daemon_client import DaemonClient
-from quiesce_core.snapshot.lineage import Lineage
-from quiesce_core.snapshot.manifest import LATEST, Manifest
 
 _ARCHIVER_START_S = 105
 # A program may write one statement in several calls without `statement_continues`, so an undo also awaits this pause.
@@ -82,50 +81,26 @@ class StatementSearch:
         self._is_archive_paused = is_archive_paused
         self._archiver_link = archiver_link
 
-    async def find_point(
-        self,
-        repository: RepositoryHandle,
-        request: RecoverRequest | OpenSnapshotDatabaseRequest,
-        lineage: Lineage,
-        is_visible: SnapshotFilter = accept_any_snapshot,
-    ) -> tuple[Manifest, ResolvedTarget | None]:
-        """Resolve a request to a base snapshot and, if it specifies `at`, a recovery target after that snapshot.
+    async def choose_point(self, repository: RepositoryHandle, request: PointRequest) -> ChosenPoint:
+        """Call `choose_point` for the running cluster, which reads a single repository.
 
         The archive lags behind the cluster, so a recent target such as "five seconds ago" can be outside the recovery
         window at first. In that case, wait for the archiver and search once more. If archiving is off, stuck or has
-        diverged, raise the error of the first search. `is_visible` is passed to `resolve_name`.
+        diverged, raise the error of the first search.
         """
-        snapshot_id = request.snapshot_id or LATEST
-        target = request.at
-        if not request.HasField("at"):
-            return await repository.run(
-                lambda opened: find_point(
-                    opened, snapshot_id, request.source_cluster, None, lineage=lineage, is_visible=is_visible
-                )
-            )
+        target = request.target
 
-        async def resolve(live_log: tuple[str, ChangeLogStatus] | None) -> tuple[Manifest, ResolvedTarget | None]:
+        async def resolve(live_log: tuple[str, ChangeLogStatus] | None) -> ChosenPoint:
             """Search the archive. `live_log` is the running cluster's timeline id and change log status, if known.
 
             It can prove that nothing changed after the last archived change, so that a later time is restorable too.
             """
-            return await repository.run(
-                lambda opened: find_point(
-                    opened,
-                    snapshot_id,
-                    request.source_cluster,
-                    target,
-                    lineage=lineage,
-                    is_visible=is_visible,
-                    database=request.database,
-                    live_log=live_log,
-                )
-            )
+            return await repository.run(lambda opened: choose_point_in(opened, replace(request, live_log=live_log)))
 
         try:
             return await resolve(live_log=None)
         except QuiesceError as error:
-            if not isinstance(error, OutsideRecoveryWindow):
+            if target is None or not isinstance(error, OutsideRecoveryWindow):
                 raise
             # `time_ms` is 0 if the target is not a time.
             may_be_archived_soon = target.before_statement or 0 < target.time_ms <= clock_ms() + CLOCK_TOLERANCE_MS

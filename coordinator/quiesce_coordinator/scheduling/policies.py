@@ -4,7 +4,7 @@ A run is one backup or restore drill that a policy starts. All classes here are 
 modified copies.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from enum import StrEnum
@@ -322,6 +322,18 @@ def choose_main_repository(policies: Iterable[BackupPolicy], replication: Replic
     if replication.HasField("source") and not replication.source.staging:
         return replication.source.repository
     return DEFAULT_REPOSITORY
+
+
+def choose_policy_repository(name: str, policies: Collection[BackupPolicy], replication: Replication) -> str:
+    """Return the repository in which to look for a policy's snapshots.
+
+    That is the main repository if the policy was deleted, or if it describes the backups of a standby's primary.
+    """
+    for policy in policies:
+        is_of_primary = policy.is_paused_since_restore and replication.HasField("source")
+        if policy.spec.name == name and not is_of_primary:
+            return policy.repositories[0]
+    return choose_main_repository(policies, replication)
 
 
 def list_copy_routes(policies: Iterable[BackupPolicy], find_location: Callable[[str], str]) -> set[tuple[str, str]]:

@@ -185,6 +185,10 @@ class Scheduler:
         self.wake()
         return entry.value.drills.run_id if entry.value.drills else ""
 
+    async def build_drill_request(self, policy_name: str) -> RunDrillRequest:
+        """Return a request with the repository and the assertions of a policy. Raises UnknownPolicy."""
+        return _build_drill_request((await self._policies.find_policy(policy_name)).value)
+
     async def _record_requested_snapshots(self, entry: PolicyEntry, jobs: Sequence[Job]) -> None:
         """Record the snapshots of the successful `jobs` that callers requested with a policy, unless already done."""
         policy = entry.value
@@ -374,13 +378,13 @@ class Scheduler:
         await self._jobs.start(job)
 
     async def _start_drill(self, policy: BackupPolicy) -> None:
-        spec = policy.spec
-        request = RunDrillRequest(
-            repository=spec.repository,
-            snapshot_id=policy.last_snapshot_id,
-            policy=spec.name,
-            assertions=spec.assertions,
-        )
+        request = _build_drill_request(policy)
+        request.snapshot_id = policy.last_snapshot_id
         job = build_drill_job(request)
         job.id = policy.drills.run_id if policy.drills else ""
         await self._jobs.start(job)
+
+
+def _build_drill_request(policy: BackupPolicy) -> RunDrillRequest:
+    spec = policy.spec
+    return RunDrillRequest(repository=spec.repository, policy=spec.name, assertions=spec.assertions)

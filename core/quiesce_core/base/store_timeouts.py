@@ -27,6 +27,8 @@ class StoreTimeouts(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     max_pause_s: float = 5.0
     # How long a caller waits for a request to a directory, which can be neither cancelled nor retried.
     hang_s: float = 600.0
+    # A restore that compares repositories gives up on one that is silent for this long.
+    comparison_s: float = 10.0
     # 0.5 Mbit/s.
     min_bytes_per_s: float = 62_500.0
     # Parallel transfers are limited to the amount of data that the link can carry in this time.

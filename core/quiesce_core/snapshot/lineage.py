@@ -161,12 +161,17 @@ def build_exact_selector(manifests: Sequence[Manifest], cluster_id: str) -> str:
     return build_id_selector(cluster_id) if is_name_of_other else cluster_id
 
 
-def find_latest_snapshot(manifests: Sequence[Manifest], selector: str, repository: str) -> Manifest:
-    """Resolve `latest`: return the newest snapshot of all databases among the clusters that match `selector`.
+def can_be_latest(manifest: Manifest, policy: str) -> bool:
+    """Return whether a snapshot contains all databases or, if `policy` is set, belongs to that policy."""
+    return manifest.policy == policy if policy else manifest.complete
+
+
+def find_latest_snapshot(manifests: Sequence[Manifest], selector: str, repository: str, policy: str = "") -> Manifest:
+    """Resolve `latest`: return the newest snapshot that `can_be_latest`, among the clusters that match `selector`.
 
     Raises:
         SeveralClusters: the snapshots belong to more than one lineage. The error explains how to choose one.
-        UnknownSnapshot: no snapshot contains all databases.
+        UnknownSnapshot: there is no such snapshot.
     """
     selected = select_cluster_snapshots(manifests, selector)
     abandoned_ids = _collect_abandoned_ids(selected)
@@ -181,12 +186,14 @@ def find_latest_snapshot(manifests: Sequence[Manifest], selector: str, repositor
         choices = _format_lineage_choices(manifests, current, abandoned_ids)
         raise SeveralClusters(repository=repository, clusters=choices)
 
-    complete = [manifest for manifest in current if manifest.complete]
-    if not complete:
-        description = f"of all databases of cluster {selector}" if selector else "of all databases"
+    candidates = [manifest for manifest in current if can_be_latest(manifest, policy)]
+    if not candidates:
+        description = f"of policy {policy}" if policy else "of all databases"
+        if selector:
+            description += f" of cluster {selector}"
         raise UnknownSnapshot(snapshot_id=description, repository=repository)
     # Take the last snapshot of the youngest descendant, because a primary's log index may overtake its standby's.
-    return max(reversed(complete), key=lambda manifest: len(manifest.ancestors))
+    return max(reversed(candidates), key=lambda manifest: len(manifest.ancestors))
 
 
 def _collect_abandoned_ids(manifests: Sequence[Manifest]) -> set[str]:

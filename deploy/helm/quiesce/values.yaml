@@ -58,8 +58,9 @@ bootstrap:
     at: ""
     # Alternatively, restore the state just before the statement with this id. Quote the value.
     before: ""
-    # Where to restore from: `default` for the main `repository`, or a name from `repositories`.
-    repository: default
+    # Where to restore from: `default` for the main `repository`, or a name from `repositories`. If empty, the one that
+    # reaches furthest is used.
+    repository: ""
     # The name or id of the cluster that was backed up. Defaults to `clusterName`.
     sourceCluster: ""
     # Create a read-only standby that keeps following the repository's archive. See docs/guide/standby.md.

@@ -216,7 +216,7 @@ def test_restore_waits_for_daemons_and_gaps_in_protection_are_named(tmp_path: Pa
             wait_until_restore_needs("2:7100")
             site.start(coordinator)
             wait_until_restore_needs("3:7101")
-            answer = site.try_run("restore", "--at", "end")
+            answer = site.try_run("restore", "--at", "end", "--repository", "default")
             assert answer.code == UnknownSnapshot.exit_code
             assert "--repository offsite" in answer.error
             site.start(second_node)

@@ -72,7 +72,7 @@ def test_promotion_resumes_the_latest_policies_that_were_active_and_can_write(tm
         turn_on(primary)
         options = {"repository": str(primary.repository), "repositories": f"local={tmp_path / 'lost'}"}
         with Cluster(tmp_path / "standby", size=1, await_restore=True, coordinator_options=options) as standby:
-            seed_standby(standby)
+            seed_standby(standby, "--repository", "default")
             run("policies", "update", "idle", "--pause")
             run("policies", "delete", "deleted", "--yes")
             run("policies", "create", "onsite", *yearly, "--repository", "local")

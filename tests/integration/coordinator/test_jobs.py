@@ -30,7 +30,7 @@ from quiesce_core.server.access import CALLER, Caller, get_required_right
 from quiesce_core.server.shares import AdmissionController
 from tests.support.cluster.backups import BackupCluster
 from tests.support.coordinator.drills import FakeTemporaryCluster, put_snapshot
-from tests.support.coordinator.parts import AnyRepositories, LeadingJobs, new_repository
+from tests.support.coordinator.parts import AnyRepositories, LeadingJobs, make_statement_search, new_repository
 
 pytestmark = pytest.mark.extended
 
@@ -62,7 +62,13 @@ class GatedJobs:
         processes = Mock(run=self.run_recovery, choose_snapshot=AsyncMock())
         handlers = [
             RecoveryHandler(client, processes, AdmissionController("")),
-            DrillHandler(client, AnyRepositories(self.drilled_repository), lambda: self.temporary, DrillTimeouts()),
+            DrillHandler(
+                client,
+                AnyRepositories(self.drilled_repository),
+                make_statement_search(self.cluster),
+                lambda: self.temporary,
+                DrillTimeouts(),
+            ),
         ]
         coordinator = LeadingJobs(
             self.cluster, repository=self.repository, other_handlers=handlers, timeouts=JobTimeouts(), **options

@@ -85,8 +85,14 @@ class FakeTemporaryCluster:
         await self.run_step("start")
 
     async def restore(
-        self, _repository: str, _protection: object, _snapshot_id: str, on_progress: Callable[[RestoreProgress], None]
+        self,
+        _repository: str,
+        _protection: object,
+        _snapshot_id: str,
+        on_progress: Callable[[RestoreProgress], None],
+        until: object = None,
     ) -> RestoreProgress:
+        self.until = until
         self.report_restore = on_progress
         on_progress(RestoreProgress(pages_done=1, pages_total=2))
         self.restoring.set()

@@ -21,7 +21,9 @@ from quiesce_coordinator.jobs.backup.steps import JobTimeouts
 from quiesce_coordinator.jobs.manager import JobHandler, JobManager
 from quiesce_coordinator.jobs.runner import JobRunner
 from quiesce_coordinator.repositories.access import Repositories, RepositoryHandle
+from quiesce_coordinator.repositories.archiver_link import ArchiverLink
 from quiesce_coordinator.repositories.lineage import LineageChecker
+from quiesce_coordinator.repositories.statements import StatementSearch
 from quiesce_coordinator.scheduling.scheduler import find_job_policy
 from quiesce_coordinator.scheduling.store import PolicyStore
 from quiesce_coordinator.scheduling.trial_guard import TrialGuard
@@ -102,6 +104,11 @@ def make_lineage_checker(cluster: InProcessCluster) -> LineageChecker:
         cluster.async_client,
         JobStore(cluster.async_client, JOB_KIND_BACKUP),
     )
+
+
+def make_statement_search(cluster: InProcessCluster) -> StatementSearch:
+    is_paused = AsyncMock(return_value=False)
+    return StatementSearch(cluster.async_client, make_lineage_checker(cluster), is_paused, ArchiverLink())
 
 
 def make_context(cluster: InProcessCluster, repositories: Repositories, clock: Callable[[], int]) -> UpkeepContext:

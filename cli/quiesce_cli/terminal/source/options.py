@@ -9,6 +9,7 @@ import click
 from quiesce.errors import InvalidRequest
 from quiesce.records.recovery_target import parse_statement_target, parse_target
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
+from quiesce_cli.terminal.completion import complete_policies
 from quiesce_cli.terminal.options import (
     ANY_REPOSITORY,
     ParsedValue,
@@ -22,7 +23,7 @@ from quiesce_cli.terminal.source.files import add_passphrase_option
 from quiesce_cli.terminal.source.point import Source
 
 Command = Callable[..., Any]
-_SOURCE_OPTIONS = ("repository", "coordinator", "source_cluster", "passphrase_file")
+_SOURCE_OPTIONS = ("repository", "coordinator", "source_cluster", "policy", "passphrase_file")
 
 
 def pass_source(function: Command) -> Command:
@@ -83,20 +84,37 @@ def _build_type(name: str, parse: Callable[[str], RecoveryTarget]) -> ParsedValu
     return ParsedValue(name, parse_option)
 
 
+def _refuse_empty_policy(_ctx: click.Context, _param: click.Parameter, value: str | None) -> str:
+    # An unset shell variable must not silently select the snapshots of all policies.
+    if value == "":
+        raise click.BadParameter("the name must not be empty.")
+    return value or ""
+
+
+def policy_option(help_text: str) -> Callable[[Command], Command]:
+    """Return the option `--policy`, which selects backups by the policy that took them."""
+    return click.option(
+        "--policy", callback=_refuse_empty_policy, shell_complete=complete_policies, metavar="NAME", help=help_text
+    )
+
+
+at_option = click.option(
+    "--at",
+    multiple=True,
+    type=_build_type("time", parse_target),
+    metavar="TIME",
+    help='Point in time to use: a timestamp, a relative time such as "10 minutes ago", a restore point, a log '
+    "position, or `end` for the latest archived change.",
+)
+
+
 def add_point_options(function: Command) -> Command:
     """Add the options that select a recovery point, for a command with `pass_source`.
 
     The command receives the `--before` values, followed by the `--at` values, as `targets: list[RecoveryTarget]`.
     """
 
-    @click.option(
-        "--at",
-        multiple=True,
-        type=_build_type("time", parse_target),
-        metavar="TIME",
-        help='Point in time to use: a timestamp, a relative time such as "10 minutes ago", a restore point, a log '
-        "position, or `end` for the latest archived change.",
-    )
+    @at_option
     @click.option(
         "--before",
         multiple=True,

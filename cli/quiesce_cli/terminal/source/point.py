@@ -36,6 +36,8 @@ class Source:
     snapshot: str = "latest"
     # If set, archived changes up to this target are applied on top of the snapshot.
     target: RecoveryTarget | None = None
+    # If set, only the backups of this policy are used.
+    policy: str = ""
 
     @property
     def is_direct(self) -> bool:
@@ -48,10 +50,10 @@ class Source:
         return Path(self.snapshot) if is_snapshot_file(self.snapshot) else None
 
     def select(self, snapshot: str | None, *targets: RecoveryTarget) -> Source:
-        """Return a copy that selects SNAPSHOT, `--at` or `--before`. With a target, SNAPSHOT defaults to `latest`."""
+        """Return a copy that selects SNAPSHOT, `--at` or `--before`. A target or policy implies `latest`."""
         if len(targets) > 1:
             raise click.UsageError("Specify --at or --before only once.")
-        if snapshot is None and not targets:
+        if snapshot is None and not targets and not self.policy:
             raise click.UsageError(
                 "Missing argument 'SNAPSHOT'. Specify a snapshot id, a label, `latest`, --at or --before."
             )
@@ -61,6 +63,8 @@ class Source:
             raise click.UsageError(
                 "--at and --before require a repository, because a snapshot file contains no archived changes."
             )
+        if self.policy and selected.file:
+            raise click.UsageError("--policy does not apply to a snapshot file.")
         return selected
 
     def select_optional(self, snapshot: str | None, *targets: RecoveryTarget) -> Source | None:

@@ -37,9 +37,9 @@ from quiesce_core.repository.maintenance.summary import (
     summarise_for_reader,
 )
 from quiesce_core.repository.snapshots.check import Depth, check_repository
+from quiesce_core.repository.snapshots.choice import PointRequest, choose_point_in
 from quiesce_core.repository.snapshots.names import find_snapshot_id, list_restore_points
 from quiesce_core.repository.snapshots.recovery_point import pin_base_snapshot
-from quiesce_core.repository.snapshots.targets import find_point
 from quiesce_core.snapshot.manifest import Manifest
 from quiesce_core.snapshot.origin import build_origin
 
@@ -54,7 +54,7 @@ def open_point(source: Source, database: str) -> Iterator[OpenedPoint]:
     Raises:
         UnknownSnapshot, SeveralClusters, UnknownDatabase: there is no such snapshot or database.
         NotAllowed, RepositoryUnusable, DamagedObject: the recovery point cannot be read.
-        Any error from `open_snapshot_file` or `resolve_target`.
+        Any error from `open_snapshot_file` or `choose_point`.
     """
 
     def open_locally(point: RecoveryPoint, resolved: ResolvedTarget | None) -> OpenedPoint:
@@ -106,17 +106,23 @@ class DirectRoute:
         """Return the base snapshot and the resolved target. If `database` is set, consider only its statements."""
         source = self._source
         on_wait = pass_output(lambda output, text: output.print_message(text))
-        return find_point(
-            self.repository, source.snapshot, source.source_cluster, source.target, database=database, on_wait=on_wait
+        request = PointRequest(
+            source.snapshot, source.target, source.source_cluster, database=database, on_wait=on_wait
         )
+        chosen = choose_point_in(self.repository, request)
+        return chosen.snapshot, chosen.point
 
     def find_id(self, name: str) -> str:
         """Return the full id for a short id, a label or `latest`. The snapshot may be damaged."""
         return find_snapshot_id(self.repository, name, self._source.source_cluster)
 
     def list_snapshots(self, on_damaged_drill: Callable[[DamagedObject], None]) -> list[SnapshotSummary]:
-        """Return all snapshots, oldest first."""
-        return summarise_all_snapshots(self.repository, on_damaged_drill)
+        """Return all snapshots, oldest first. Raises UnknownSnapshot if none belongs to the source's policy."""
+        summaries = summarise_all_snapshots(self.repository, on_damaged_drill)
+        policy = self._source.policy
+        if policy and not any(summary.policy == policy or summary.damage for summary in summaries):
+            raise UnknownSnapshot(snapshot_id=f"of policy {policy}", repository=self.repository.location)
+        return summaries
 
     def list_restore_points(self) -> list[RestorePoint]:
         """Return the restore points, oldest first."""
@@ -181,6 +187,7 @@ class CoordinatorRoute:
     def __init__(self, source: Source) -> None:
         self._name = source.repository
         self._source_cluster = source.source_cluster
+        self._policy = source.policy
         # The client's default timeouts leave the coordinator enough time to reach a remote repository.
         self._client = connect_coordinator(source.coordinator)
 
@@ -190,7 +197,7 @@ class CoordinatorRoute:
 
     def list_snapshots(self, _on_damaged_drill: Callable[[DamagedObject], None]) -> list[SnapshotSummary]:
         """Return all snapshots, including missing ones. The coordinator logs damaged drill records itself."""
-        return to_protos(self._client.snapshots.list(self._name))
+        return to_protos(self._client.snapshots.list(self._name, policy=self._policy))
 
     def list_restore_points(self) -> list[RestorePoint]:
         """Return the restore points, oldest first."""

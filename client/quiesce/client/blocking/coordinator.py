@@ -455,6 +455,7 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
         standby: bool = False,
         at: datetime | str | RecoveryTarget | None = None,
         source_cluster: str = "",
+        policy: str = "",
         on_progress: Callable[[models.RestoreProgress], object] | None = None,
     ) -> models.RestorePlan:
         """Create a new cluster by restoring a snapshot onto empty nodes that are waiting for a restore.
@@ -466,7 +467,7 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
         Args:
             snapshot_id: the snapshot id, a short id, a label, or `latest`.
             members: the addresses of the new nodes, by node id.
-            repository: the repository name (default: the main repository).
+            repository: the repository name (default: the configured repository that reaches furthest).
             exclude_databases: the databases to leave out.
             exclude_indexes: the indexes to leave out, each as `DATABASE/INDEX`.
             exclude_users: leave out the users and their tokens.
@@ -476,6 +477,7 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
             at: also restore the archived changes up to this point. Pass a timezone-aware `datetime`, or a string such
                 as `"10 minutes ago"`, `"end"` or a log position.
             source_cluster: the name, id or id prefix of the snapshot's cluster (default: any cluster).
+            policy: use only the repositories with snapshots of this policy. `latest` is then its newest snapshot.
             on_progress: called with each progress update. The first one carries the `plan`. It runs in the client's
                 event loop, and must not block.
 
@@ -484,6 +486,7 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
 
         Raises:
             LaterChangesExist: `latest` would lose archived changes. Pass `at="end"`, or a snapshot id.
+            RepositoryChoiceRequired: a repository that may contain newer data cannot be read. Pass `repository`.
             RestoreIncomplete: only some of the nodes finished. The error states whether the new cluster is serving.
             RestoreNodeUnreachable: the coordinator cannot connect to a node. Nothing was restored.
             RestoreDiffers: some nodes already completed an earlier restore with different arguments.
@@ -508,6 +511,7 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
                 standby=standby,
                 at=at,
                 source_cluster=source_cluster,
+                policy=policy,
                 on_progress=on_progress,
             )
         )
@@ -526,6 +530,7 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
         standby: bool = False,
         at: datetime | str | RecoveryTarget | None = None,
         source_cluster: str = "",
+        policy: str = "",
     ) -> models.RestorePlan:
         """Perform a dry run of `restore`: run the checks that do not need to read records, and return the plan.
 
@@ -541,6 +546,7 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
             standby: see `restore`.
             at: see `restore`.
             source_cluster: see `restore`.
+            policy: see `restore`.
 
         Returns:
             The plan, with `snapshot_id`, the recovery `point`, and `with_users`.
@@ -568,6 +574,7 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
                 standby=standby,
                 at=at,
                 source_cluster=source_cluster,
+                policy=policy,
             )
         )
 
@@ -745,12 +752,13 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
         """
         return self._thread.run(self._async_client.accept_repository(repository, actual))
 
-    def list(self, repository: str = "", *, label: str = "") -> builtins.list[models.SnapshotSummary]:
+    def list(self, repository: str = "", *, label: str = "", policy: str = "") -> builtins.list[models.SnapshotSummary]:
         """Return the snapshots in a repository.
 
         Args:
             repository: the repository name (default: the main repository).
             label: return only the snapshots with this label.
+            policy: return only the snapshots of this policy, by default from its repository.
 
         Returns:
             The snapshots, each with `id`, `started`, `ended`, `databases`, `records`, `bytes_raw`, `policy`,
@@ -758,13 +766,14 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
 
         Raises:
             RepositoryUnreachable: the repository cannot be reached.
+            UnknownPolicy: neither a policy nor a snapshot has this policy name.
 
         Example:
             >>> newest = max(coordinator.snapshots.list(), key=lambda snapshot: snapshot.started)
             >>> newest.databases
             ['shop']
         """
-        return self._thread.run(self._async_client.list(repository, label=label))
+        return self._thread.run(self._async_client.list(repository, label=label, policy=policy))
 
 
 class SnapshotRecords(base.SnapshotRecordsBase):
@@ -1297,6 +1306,7 @@ class Drills(base.Blocking[AsyncDrills]):
         *,
         repository: str = "",
         policy: str = "",
+        at: datetime | str | RecoveryTarget | None = None,
         assertions: Sequence[tuple[str, str]] = (),
     ) -> JobHandle:
         """Start a restore drill, and return as soon as the cluster has recorded the job.
@@ -1305,6 +1315,8 @@ class Drills(base.Blocking[AsyncDrills]):
             snapshot_id: the id or label of the snapshot to restore (default: the newest).
             repository: the repository of the snapshot (default: the main repository).
             policy: restore the newest snapshot of this policy instead. The result is recorded with the policy.
+            at: restore this point in time instead of a snapshot: a timezone-aware `datetime`, or a string such as
+                `"10 minutes ago"`. `policy` then provides only the repository and the assertions.
             assertions: `(database, query)` pairs. Each query must evaluate to true on the restored data, and requires
                 the `read` right on its database.
 
@@ -1323,7 +1335,7 @@ class Drills(base.Blocking[AsyncDrills]):
         return JobHandle(
             self._thread,
             self._thread.run(
-                self._async_client.run(snapshot_id, repository=repository, policy=policy, assertions=assertions)
+                self._async_client.run(snapshot_id, repository=repository, policy=policy, at=at, assertions=assertions)
             ),
         )
 
@@ -1414,6 +1426,7 @@ class Recoveries(base.Blocking[AsyncRecoveries]):
         *,
         repository: str = "",
         source_cluster: str = "",
+        policy: str = "",
         at: datetime | str | RecoveryTarget | None = None,
         upload_id: str = "",
         expected_cluster_id: str = "",
@@ -1443,6 +1456,7 @@ class Recoveries(base.Blocking[AsyncRecoveries]):
             repository: the repository of the snapshot (default: the main repository).
             source_cluster: the name or id of the cluster that `latest` refers to (default: this cluster, if the
                 repository contains snapshots of it).
+            policy: use this policy's repository. `latest` is then the policy's newest snapshot.
             at: with `latest`, the point in time to recover: a timezone-aware `datetime`, or a string such as
                 `"10 minutes ago"`. Requires continuous backup.
             upload_id: recover from a file sent with `upload` instead of a repository. Also requires the `write` right.
@@ -1491,6 +1505,7 @@ class Recoveries(base.Blocking[AsyncRecoveries]):
                     database,
                     repository=repository,
                     source_cluster=source_cluster,
+                    policy=policy,
                     at=at,
                     upload_id=upload_id,
                     expected_cluster_id=expected_cluster_id,

@@ -2,6 +2,7 @@
 
 import builtins
 from collections.abc import Mapping, Sequence
+from datetime import datetime
 from functools import reduce
 from typing import Annotated, Any, Literal, TypedDict, Unpack, get_type_hints
 
@@ -9,11 +10,13 @@ from quiesce import models
 from quiesce.client.coordinator.jobs import AsyncJobClient, AsyncJobHandle
 from quiesce.records import arguments
 from quiesce.records.arguments import Duration
+from quiesce.records.recovery_target import to_target
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.conversion import to_duration_ms, to_enum_value
 from quiesce.rpc.method import Idempotency
 from quiesce.v1 import drill_job_pb2
 from quiesce.v1.jobs_pb2 import JOB_KIND_BACKUP, JOB_KIND_DRILL
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 
 DrainMode = Literal["auto", "always", "never"]
 
@@ -138,6 +141,7 @@ class AsyncDrills(AsyncJobClient):
         *,
         repository: str = "",
         policy: str = "",
+        at: datetime | str | RecoveryTarget | None = None,
         assertions: Sequence[tuple[str, str]] = (),
     ) -> AsyncJobHandle:
         """Start a restore drill, and return as soon as the cluster has recorded the job.
@@ -146,6 +150,8 @@ class AsyncDrills(AsyncJobClient):
             snapshot_id: the id or label of the snapshot to restore (default: the newest).
             repository: the repository of the snapshot (default: the main repository).
             policy: restore the newest snapshot of this policy instead. The result is recorded with the policy.
+            at: restore this point in time instead of a snapshot: a timezone-aware `datetime`, or a string such as
+                `"10 minutes ago"`. `policy` then provides only the repository and the assertions.
             assertions: `(database, query)` pairs. Each query must evaluate to true on the restored data, and requires
                 the `read` right on its database.
 
@@ -162,7 +168,11 @@ class AsyncDrills(AsyncJobClient):
             'succeeded'
         """
         call = rpc.Drills.Run(
-            snapshot_id=snapshot_id, repository=repository, policy=policy, assertions=build_assertions(assertions)
+            snapshot_id=snapshot_id,
+            repository=repository,
+            policy=policy,
+            at=to_target(at),
+            assertions=build_assertions(assertions),
         )
         if not policy:
             call.idempotency = Idempotency.IDEMPOTENT

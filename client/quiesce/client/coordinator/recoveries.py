@@ -38,6 +38,7 @@ class AsyncRecoveries(AsyncJobClient):
         *,
         repository: str = "",
         source_cluster: str = "",
+        policy: str = "",
         at: datetime | str | RecoveryTarget | None = None,
         upload_id: str = "",
         expected_cluster_id: str = "",
@@ -67,6 +68,7 @@ class AsyncRecoveries(AsyncJobClient):
             repository: the repository of the snapshot (default: the main repository).
             source_cluster: the name or id of the cluster that `latest` refers to (default: this cluster, if the
                 repository contains snapshots of it).
+            policy: use this policy's repository. `latest` is then the policy's newest snapshot.
             at: with `latest`, the point in time to recover: a timezone-aware `datetime`, or a string such as
                 `"10 minutes ago"`. Requires continuous backup.
             upload_id: recover from a file sent with `upload` instead of a repository. Also requires the `write` right.
@@ -112,6 +114,7 @@ class AsyncRecoveries(AsyncJobClient):
             database=database,
             repository=repository,
             source_cluster=source_cluster,
+            policy=policy,
             at=to_target(at),
             upload_id=upload_id,
             expected_cluster_id=expected_cluster_id,

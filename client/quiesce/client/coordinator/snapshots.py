@@ -22,12 +22,15 @@ from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 class AsyncSnapshots(ServiceClient):
     """Manages the snapshots in the coordinator's repositories. Available as `AsyncCoordinator.snapshots`."""
 
-    async def list(self, repository: str = "", *, label: str = "") -> builtins.list[models.SnapshotSummary]:
+    async def list(
+        self, repository: str = "", *, label: str = "", policy: str = ""
+    ) -> builtins.list[models.SnapshotSummary]:
         """Return the snapshots in a repository.
 
         Args:
             repository: the repository name (default: the main repository).
             label: return only the snapshots with this label.
+            policy: return only the snapshots of this policy, by default from its repository.
 
         Returns:
             The snapshots, each with `id`, `started`, `ended`, `databases`, `records`, `bytes_raw`, `policy`,
@@ -35,13 +38,14 @@ class AsyncSnapshots(ServiceClient):
 
         Raises:
             RepositoryUnreachable: the repository cannot be reached.
+            UnknownPolicy: neither a policy nor a snapshot has this policy name.
 
         Example:
             >>> newest = max(coordinator.snapshots.list(), key=lambda snapshot: snapshot.started)
             >>> newest.databases
             ['shop']
         """
-        pages = await fetch_pages(self._call, rpc.Snapshots.List(repository=repository, label=label))
+        pages = await fetch_pages(self._call, rpc.Snapshots.List(repository=repository, label=label, policy=policy))
         return [models.SnapshotSummary.from_proto(snapshot) for page in pages for snapshot in page.snapshots]
 
     async def get(
@@ -158,6 +162,7 @@ class AsyncSnapshots(ServiceClient):
         standby: bool = False,
         at: datetime | str | RecoveryTarget | None = None,
         source_cluster: str = "",
+        policy: str = "",
         on_progress: Callable[[models.RestoreProgress], object] | None = None,
     ) -> models.RestorePlan:
         """Create a new cluster by restoring a snapshot onto empty nodes that are waiting for a restore.
@@ -169,7 +174,7 @@ class AsyncSnapshots(ServiceClient):
         Args:
             snapshot_id: the snapshot id, a short id, a label, or `latest`.
             members: the addresses of the new nodes, by node id.
-            repository: the repository name (default: the main repository).
+            repository: the repository name (default: the configured repository that reaches furthest).
             exclude_databases: the databases to leave out.
             exclude_indexes: the indexes to leave out, each as `DATABASE/INDEX`.
             exclude_users: leave out the users and their tokens.
@@ -179,6 +184,7 @@ class AsyncSnapshots(ServiceClient):
             at: also restore the archived changes up to this point. Pass a timezone-aware `datetime`, or a string such
                 as `"10 minutes ago"`, `"end"` or a log position.
             source_cluster: the name, id or id prefix of the snapshot's cluster (default: any cluster).
+            policy: use only the repositories with snapshots of this policy. `latest` is then its newest snapshot.
             on_progress: called with each progress update. The first one carries the `plan`. It runs in the client's
                 event loop, and must not block.
 
@@ -187,6 +193,7 @@ class AsyncSnapshots(ServiceClient):
 
         Raises:
             LaterChangesExist: `latest` would lose archived changes. Pass `at="end"`, or a snapshot id.
+            RepositoryChoiceRequired: a repository that may contain newer data cannot be read. Pass `repository`.
             RestoreIncomplete: only some of the nodes finished. The error states whether the new cluster is serving.
             RestoreNodeUnreachable: the coordinator cannot connect to a node. Nothing was restored.
             RestoreDiffers: some nodes already completed an earlier restore with different arguments.
@@ -212,6 +219,7 @@ class AsyncSnapshots(ServiceClient):
             exclusions,
             at,
             source_cluster=source_cluster,
+            policy=policy,
             staging=staging,
             standby=standby,
         )
@@ -239,6 +247,7 @@ class AsyncSnapshots(ServiceClient):
         standby: bool = False,
         at: datetime | str | RecoveryTarget | None = None,
         source_cluster: str = "",
+        policy: str = "",
     ) -> models.RestorePlan:
         """Perform a dry run of `restore`: run the checks that do not need to read records, and return the plan.
 
@@ -254,6 +263,7 @@ class AsyncSnapshots(ServiceClient):
             standby: see `restore`.
             at: see `restore`.
             source_cluster: see `restore`.
+            policy: see `restore`.
 
         Returns:
             The plan, with `snapshot_id`, the recovery `point`, and `with_users`.
@@ -282,6 +292,7 @@ class AsyncSnapshots(ServiceClient):
             exclusions,
             at,
             source_cluster=source_cluster,
+            policy=policy,
             staging=staging,
             standby=standby,
         )
@@ -497,6 +508,7 @@ def _build_restore_request(
     at: datetime | str | RecoveryTarget | None,
     *,
     source_cluster: str,
+    policy: str,
     staging: bool,
     standby: bool,
 ) -> snapshots_pb2.RestoreSnapshotRequest:
@@ -506,7 +518,8 @@ def _build_restore_request(
     return arguments.build_message(
         snapshots_pb2.RestoreSnapshotRequest,
         repository=repository,
-        snapshot_id=snapshot_id,
+        # An older coordinator would ignore the policy, and restore the latest snapshot of any policy.
+        snapshot_id="" if policy and snapshot_id == "latest" else snapshot_id,
         members=[
             arguments.build_message(Member, node_id=node_id, address=address) for node_id, address in members.items()
         ],
@@ -515,4 +528,5 @@ def _build_restore_request(
         standby=standby,
         at=to_target(at),
         source_cluster=source_cluster,
+        policy=policy,
     )

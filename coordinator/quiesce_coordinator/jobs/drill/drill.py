@@ -5,6 +5,9 @@ snapshot counts as verified only if every step succeeded, including storing the 
 
 With continuous backup, two more steps test the archive. If they fail, the drill fails, but the snapshot stays verified,
 because it can be restored without the archive.
+
+A drill of a point in time restores and checks that point instead. Its result says nothing about one snapshot, so it is
+not stored in the repository.
 """
 
 import asyncio
@@ -21,6 +24,7 @@ from quiesce.errors import DamagedObject, DatabaseNotRestored, DrillFailed, Inde
 from quiesce.limits import ASSERTION_S
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms
+from quiesce.v1 import changes_pb2
 from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED, Job, StepProgress
 from quiesce.v1.node_pb2 import RESTORE_STEP_CHECK, RESTORE_STEP_INDEX, RepositoryWait, RestoreProgress
 from quiesce.v1.recovery_target_pb2 import ResolvedTarget
@@ -33,7 +37,7 @@ from quiesce_coordinator.repositories.access import RepositoryHandle
 from quiesce_core.base.event_log import warn_on_error
 from quiesce_core.daemon.children import ChildFailed
 from quiesce_core.repository.maintenance.summary import DrillError, DrillRecord
-from quiesce_core.snapshot.manifest import Manifest, decode_manifest
+from quiesce_core.snapshot.manifest import NO_DIGEST, Manifest, decode_manifest
 from quiesce_core.snapshot.origin import build_origin
 
 log = structlog.get_logger("drill")
@@ -125,6 +129,7 @@ class RunningDrill:
         self._job = runner.job
         self._report = runner.job.drill
         self._assertions = assertions_from_messages(self._report.assertions)
+        self._point = self._report.point if self._report.HasField("point") else None
         self._timeouts = timeouts
         self._repository = repository
         self._cluster = cluster
@@ -139,11 +144,11 @@ class RunningDrill:
         """
         try:
             manifest, has_archive = await self._run_step(DrillStep.CHOOSE, self._find_snapshot())
-            self._report.origin.CopyFrom(build_origin(self._repository.name, manifest))
+            self._report.origin.CopyFrom(build_origin(self._repository.name, manifest, self._point))
             await self._restore_and_check(manifest)
             # The snapshot counts as verified only once the result is stored in the repository.
             await self._store_result_in_repository(error=None)
-            if has_archive:
+            if has_archive and self._point is None:
                 await self._test_archive(manifest)
         except SnapshotRejected as rejected:
             with warn_on_error("could not record a failed restore drill in the repository", QuiesceError):
@@ -169,11 +174,12 @@ class RunningDrill:
 
         protection = self._repository.expected_protection.to_message()
         address = self._repository.address_with_profile
+        until = None if self._point is None else _find_replay_end(manifest, self._point)
         await self._run_step(DrillStep.START, cluster.start(manifest))
         try:
             restored = await self._run_step(
                 DrillStep.RESTORE,
-                cluster.restore(address, protection, manifest.snapshot_id, self._report_restore_progress),
+                cluster.restore(address, protection, manifest.snapshot_id, self._report_restore_progress, until),
             )
         except QuiesceError as error:
             if not isinstance(error, DamagedObject | DatabaseNotRestored | IndexNotRestored):
@@ -181,6 +187,8 @@ class RunningDrill:
             raise SnapshotRejected(error) from error
         self._report.records = restored.records
         self._report.index_entries = restored.index_entries
+        if until is not None and restored.point_manifest:
+            manifest = decode_manifest(restored.point_manifest)
 
         expected_counts = {database.name: database.records for database in manifest.databases}
         actual_counts = await self._run_step(DrillStep.COUNT, cluster.count())
@@ -192,7 +200,9 @@ class RunningDrill:
         check_result = await self._run_step(DrillStep.CHECK, cluster.check(self._report_progress))
         self._report.links = check_result.links
         self._report.dangling_links = check_result.dangling_links
-        self._reject_on_difference(find_check_mismatch(manifest.content_id, expected_counts, check_result))
+        # The node computes the content id of a point in time last, so a broken connection can lose it.
+        self._report.content_id = check_result.content_id if manifest.content_id == NO_DIGEST else manifest.content_id
+        self._reject_on_difference(find_check_mismatch(self._report.content_id, expected_counts, check_result))
         if assertion_error is not None:
             # The snapshot is an exact copy of bad data, so the drill neither verifies nor rejects it.
             raise assertion_error
@@ -224,8 +234,7 @@ class RunningDrill:
         """
         with self._runner.outlast_outages(self._repository.location):
             base = await self._repository.find_manifest(end.snapshot_id)
-        base_position = ChangePosition(base.log_position.index).to_message()
-        if base.snapshot_id == source.snapshot_id and end.position == base_position:
+        if base.snapshot_id == source.snapshot_id and _find_replay_end(base, end) is None:
             # The archive ends exactly at the snapshot that this drill already restored.
             return
 
@@ -274,6 +283,8 @@ class RunningDrill:
             raise SnapshotRejected(build_step_error(self._job, difference))
 
     async def _store_result_in_repository(self, error: QuiesceError | None) -> None:
+        if self._point is not None:
+            return
         record = build_drill_record(self._job, error, self._started_ms)
         with self._runner.outlast_outages(self._repository.location):
             await self._run_step(DrillStep.RECORD, self._repository.put_drill_record(record))
@@ -316,6 +327,11 @@ class RunningDrill:
             self._report_progress(restore.records_checked, restore.records, "records")
         else:
             self._report_progress(restore.pages_done, restore.pages_total, "pages")
+
+
+def _find_replay_end(base: Manifest, point: ResolvedTarget) -> changes_pb2.ChangePosition | None:
+    """Return the position of a point, or None if its base snapshot is already there."""
+    return None if point.position == ChangePosition(base.log_position.index).to_message() else point.position
 
 
 def find_count_mismatch(expected: Mapping[str, int], actual: Mapping[str, int]) -> str:

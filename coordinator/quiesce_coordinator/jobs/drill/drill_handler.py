@@ -18,17 +18,21 @@ from quiesce_coordinator.jobs.manager import JobHandler, generate_id
 from quiesce_coordinator.jobs.runner import JobRunner
 from quiesce_coordinator.jobs.scratch import ScratchDirectory
 from quiesce_coordinator.repositories.access import Repositories
+from quiesce_coordinator.repositories.statements import StatementSearch
 from quiesce_core.base.event_log import warn_on_error
+from quiesce_core.repository.snapshots.choice import PointRequest
 from quiesce_core.repository.storage.gateway import limit_retries
 from quiesce_core.server.calls import get_caller_timeout_s
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.lineage import Lineage
-from quiesce_core.snapshot.manifest import LATEST
+from quiesce_core.snapshot.manifest import LATEST, is_generated_snapshot_id
 
 log = structlog.get_logger("drill")
 
 # A drill that crashes every coordinator that runs it must not be retried forever.
 MAX_ATTEMPTS = 5
+# The fields of `DrillReport` that say what to test. The others are results.
+_REQUEST_FIELDS = ("assertions", "at", "point")
 
 
 def build_drill_job(request: RunDrillRequest, user: str = "") -> Job:
@@ -41,7 +45,7 @@ def build_drill_job(request: RunDrillRequest, user: str = "") -> Job:
         policy=request.policy,
         user=user,
         request_id=request.request_id,
-        drill=DrillReport(assertions=request.assertions),
+        drill=DrillReport(assertions=request.assertions, at=request.at if request.HasField("at") else None),
     )
 
 
@@ -61,31 +65,38 @@ class DrillHandler(JobHandler):
         self,
         client: DaemonClient,
         repositories: Repositories,
+        statements: StatementSearch,
         make_cluster: Callable[[], TemporaryCluster],
         timeouts: DrillTimeouts,
     ) -> None:
         self.store = JobStore(client, JOB_KIND_DRILL)
         self._client = client
         self._repositories = repositories
+        self._statements = statements
         self._make_cluster = make_cluster
         self._timeouts = timeouts
 
     async def prepare(self, job: Job) -> None:
-        """Assign the job id, and resolve the snapshot's name. `latest` prefers snapshots from this cluster's lineage.
+        """Assign the job id, and choose the recovery point. `latest` prefers snapshots from this cluster's lineage.
 
         Raises:
-            QuiesceError: see `find_snapshot_id`. Raising it before the job exists keeps it from counting as a failed
-                drill.
+            QuiesceError: see `choose_point`. Raising it before the job exists keeps it from counting as a failed drill.
         """
         repository = self._repositories.get(job.repository)
         job.id = job.id or f"drill-{generate_id()}"
         job.repository = repository.location
-        lineage = None
-        if job.snapshot_id == LATEST:
-            lineage = Lineage.from_member_list((await self._client.admin.members()).proto)
+        target = job.drill.at if job.drill.HasField("at") else None
+        if target is None and is_generated_snapshot_id(job.snapshot_id):
+            # If this snapshot is missing or damaged, that is the result of the drill.
+            return
+        lineage = Lineage.from_member_list((await self._client.admin.members()).proto)
+        request = PointRequest(job.snapshot_id, target, policy=job.policy if target else "", lineage=lineage)
         # The scheduler calls this too, and must not wait for an outage to end.
         with limit_retries(get_caller_timeout_s()):
-            job.snapshot_id = await repository.find_snapshot_id(job.snapshot_id, lineage=lineage)
+            chosen = await self._statements.choose_point(repository, request)
+        job.snapshot_id = chosen.snapshot.snapshot_id
+        if chosen.point is not None:
+            job.drill.point.CopyFrom(chosen.point)
 
     def admit(self, job: Job, jobs: Sequence[Job]) -> None:  # noqa: ARG002
         """Raise DrillRunning if another drill is running."""
@@ -97,7 +108,9 @@ class DrillHandler(JobHandler):
         job = runner.job
         if job.attempts > MAX_ATTEMPTS:
             raise build_step_error(job, f"the coordinator running it stopped {MAX_ATTEMPTS} times")
-        job.drill.CopyFrom(DrillReport(assertions=job.drill.assertions))
+        for field, _ in job.drill.ListFields():
+            if field.name not in _REQUEST_FIELDS:
+                job.drill.ClearField(field.name)  # type: ignore[arg-type]
         repository = self._repositories.get(job.repository)
         drill = RunningDrill(runner, self._timeouts, repository, self._make_cluster(), self._is_archiving_off)
         return await drill.run()

@@ -7,7 +7,7 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from pathlib import Path
 
-from quiesce.errors import PartOfOtherDatabase, RecoveryInterrupted, RecoveryTooLarge, SeveralClusters
+from quiesce.errors import PartOfOtherDatabase, RecoveryInterrupted, RecoveryTooLarge
 from quiesce.limits import RECOVERY_MEMORY_BYTES, RECOVERY_S
 from quiesce.records import RID
 from quiesce.text import format_duration
@@ -17,14 +17,15 @@ from quiesce_coordinator.jobs.recovery.model import RecoverySource, RecoveryTask
 from quiesce_coordinator.jobs.recovery.uploads import SnapshotUploads
 from quiesce_coordinator.jobs.scratch import ScratchDirectory
 from quiesce_coordinator.jobs.spool import Spool
-from quiesce_coordinator.repositories.access import Repositories, RepositoryHandle
+from quiesce_coordinator.repositories.access import Repositories
 from quiesce_coordinator.repositories.lineage import LineageChecker
 from quiesce_coordinator.repositories.statements import StatementSearch
 from quiesce_core.daemon.children import Child, ChildFailed, ChildProgram, run_child
+from quiesce_core.repository.snapshots.choice import PointRequest
 from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.server.shares import AdmissionController
 from quiesce_core.snapshot.lineage import Lineage
-from quiesce_core.snapshot.manifest import LATEST, Manifest
+from quiesce_core.snapshot.manifest import LATEST
 
 RECOVERY = ChildProgram(
     "recovery",
@@ -106,46 +107,29 @@ class RecoveryProcesses:
             await self._statements.resolve_undo(repository, request)
             return
 
-        manifest, point = await self._statements.find_point(repository, request, lineage)
-        is_own_latest = snapshot_id == LATEST and not request.source_cluster
         is_partial = request.HasField("selection")
+        wanted = PointRequest(
+            snapshot_id,
+            request.at if request.HasField("at") else None,
+            request.source_cluster,
+            request.policy,
+            database=request.database,
+            lineage=lineage,
+            follows_source=not is_partial,
+        )
+        chosen = await self._statements.choose_point(repository, wanted)
+        manifest = chosen.snapshot
+        point = chosen.point
         if point is not None:
             request.point.CopyFrom(point)
             if not request.HasField("at"):
                 # The name is a restore point. Keep it, because `snapshot_id` becomes the id of its base snapshot.
                 request.at.name = snapshot_id
-        elif is_own_latest and manifest.cluster_id != lineage.cluster_id and not is_partial:
-            # The snapshot comes from a cluster that this one was restored from, which may have taken newer ones since.
-            manifest = await self._choose_latest_of_ancestor(repository, lineage, manifest)
 
         if is_partial and await self._lineage_checker.is_abandoned(manifest, with_changes=point is not None):
             detail = "the cluster was rolled back to a state before the snapshot"
             raise PartOfOtherDatabase(database=request.database, detail=detail)
         request.snapshot_id = manifest.snapshot_id
-
-    async def _choose_latest_of_ancestor(
-        self, repository: RepositoryHandle, lineage: Lineage, restored: Manifest
-    ) -> Manifest:
-        """Resolve `latest` for a cluster that was created from the snapshot `restored`.
-
-        The source cluster may have taken newer snapshots since. A promoted standby ignores them, and a clone with a
-        different name, such as staging, gets the newest one.
-
-        Raises:
-            SeveralClusters: newer snapshots exist, and this cluster has the source's name. The user must choose,
-                because the cluster may have been restored precisely to get rid of the newer data.
-        """
-        if any(takeover.cluster_id == restored.cluster_id for takeover in lineage.list_takeovers()):
-            return restored
-        source_name = restored.cluster_name
-        newest = await repository.find_manifest(LATEST, source_name)
-        if newest.snapshot_id != restored.snapshot_id and source_name == lineage.name:
-            choices = (
-                f"snapshot {restored.snapshot_id} (the last one before this cluster was restored), "
-                f"or snapshot {newest.snapshot_id} (the newest one from the old cluster)"
-            )
-            raise SeveralClusters(repository=repository.location, clusters=choices)
-        return newest
 
     async def run(self, job: Job, document: RID | None, stop: asyncio.Future[str]) -> AsyncGenerator[JobProgress]:
         """Run one attempt in a child process, and yield its events. The last event contains the final job state.

@@ -60,7 +60,7 @@ class _Succession:
 
 
 class LineageRule:
-    """Applies the rule to one repository. It reads each marker once. Every method may raise RepositoryUnusable."""
+    """Applies the rule to a recovery window. It reads each marker once. Every method may raise RepositoryUnusable."""
 
     def __init__(self, window: RecoveryWindow) -> None:
         self.window = window
@@ -77,7 +77,9 @@ class LineageRule:
 
     @cached_attribute
     def _ids_with_promotion_markers(self) -> set[str]:
-        return list_marked_clusters(self.window.repository)
+        return {
+            cluster_id for repository in self.window.repositories for cluster_id in list_marked_clusters(repository)
+        }
 
     def _get_succession(self, cluster_id: str) -> _Succession:
         if cluster_id not in self._ids_with_promotion_markers:
@@ -87,9 +89,13 @@ class LineageRule:
         return self._successions[cluster_id]
 
     def _read_succession(self, cluster_id: str) -> _Succession:
-        markers = PromotionMarkers(self.window.repository, cluster_id)
-        succession = _Succession(trial_ids=markers.list_trials())
-        for name, marker in sorted(markers.read_promotions().items()):
+        succession = _Succession()
+        promotions: list[tuple[str, PromotionMarker | None]] = []
+        for repository in self.window.repositories:
+            markers = PromotionMarkers(repository, cluster_id)
+            succession.trial_ids |= markers.list_trials()
+            promotions += sorted(markers.read_promotions().items())
+        for name, marker in promotions:
             takeover = None if marker is None else self._validate_marker(cluster_id, marker)
             if marker is None or takeover is None:
                 succession.invalid_markers.append(name)

@@ -376,6 +376,13 @@ class RecoveryWindow:
     damaged_manifests: dict[str, DamagedObject]
     # By timeline id.
     timelines: dict[str, Timeline]
+    # Only set by `merge_windows`: the other repositories whose contents are included.
+    other_repositories: Sequence[Repository] = ()
+
+    @property
+    def repositories(self) -> list[Repository]:
+        """All repositories whose contents are included."""
+        return [self.repository, *self.other_repositories]
 
     def get_timeline(self, timeline_id: str) -> Timeline:
         """Return a timeline, which is empty if the repository contains no data for it."""

@@ -20,8 +20,9 @@ from quiesce_core.repository.archive.window import compute_window
 from quiesce_core.repository.maintenance.archive_upkeep import list_archive_objects
 from quiesce_core.repository.removal import read_pin_reasons
 from quiesce_core.repository.repository import Repository
+from quiesce_core.repository.snapshots.choice import PointRequest, choose_point_in
 from quiesce_core.repository.snapshots.names import find_snapshot_id
-from quiesce_core.repository.snapshots.targets import check_is_snapshot, find_point
+from quiesce_core.repository.snapshots.targets import check_is_snapshot
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.snapshot.containers import MalformedObject, seal_json, unseal_json_as
@@ -188,17 +189,18 @@ def read_snapshot_details(
     *,
     with_window: bool,
 ) -> snapshots_pb2.SnapshotDetails:
-    """Build the response to a `GetSnapshotRequest` with these fields. Raises the same errors as `find_point`."""
+    """Build the response to a `GetSnapshotRequest` with these fields. Raises the same errors as `choose_point`."""
     if at is None and snapshot_id == LATEST:
         # A description names its cluster and selects no data, so it need not rule out a trial.
         snapshot_id = find_snapshot_id(repository, LATEST, source_cluster)
-    manifest, point = find_point(repository, snapshot_id, source_cluster, at)
+    chosen = choose_point_in(repository, PointRequest(snapshot_id, at, source_cluster))
+    manifest = chosen.snapshot
     if at is None:
-        check_is_snapshot(snapshot_id, point)
+        check_is_snapshot(snapshot_id, chosen.point)
     return snapshots_pb2.SnapshotDetails(
         summary=summarise_snapshots(repository, [manifest])[0],
         manifest=repository.read_manifest_bytes(manifest.snapshot_id)[1],
-        point=point,
+        point=chosen.point,
         sole_base_end_ms=compute_window(repository).find_sole_base_end_ms(manifest) if with_window else 0,
     )
 

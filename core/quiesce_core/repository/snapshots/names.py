@@ -26,10 +26,16 @@ from quiesce.v1.recovery_target_pb2 import RestorePoint
 from quiesce_core.repository.archive.archive import list_archived_timelines
 from quiesce_core.repository.archive.archive_format import ArchivedRestorePoint
 from quiesce_core.repository.archive.lineage_rule import LineageRule, is_cluster_selected_by_id, select_cluster_scope
-from quiesce_core.repository.archive.window import RecoveryBase, Timeline, compute_window
+from quiesce_core.repository.archive.window import RecoveryBase, RecoveryWindow, Timeline, compute_window
 from quiesce_core.repository.removal import has_snapshot
 from quiesce_core.repository.repository import Repository
-from quiesce_core.snapshot.lineage import Lineage, build_id_selector, find_latest_snapshot, select_cluster_snapshots
+from quiesce_core.snapshot.lineage import (
+    Lineage,
+    build_id_selector,
+    can_be_latest,
+    find_latest_snapshot,
+    select_cluster_snapshots,
+)
 from quiesce_core.snapshot.manifest import LATEST, Manifest, is_generated_snapshot_id, is_snapshot_id, may_be_newer
 from quiesce_core.snapshot.short_ids import (
     MAX_LISTED_MATCHES,
@@ -95,7 +101,7 @@ def resolve_name(
         The errors of `find_restore_point`, other than UnknownTarget.
     """
     if name == LATEST:
-        return NamedSnapshot(_find_latest(repository, source_cluster, lineage).snapshot_id)
+        return NamedSnapshot(find_latest(compute_window(repository), source_cluster, lineage).snapshot_id)
     if is_short_snapshot_id(name):
         return NamedSnapshot(_expand_short_id(repository, name, is_visible, missing_ids))
     if is_generated_snapshot_id(name) or name in missing_ids:
@@ -311,8 +317,8 @@ def _describe_matches(oldest_first: Sequence[Manifest]) -> str:
     return ", ".join(descriptions)
 
 
-def _find_latest(repository: Repository, source_cluster: str, lineage: Lineage | None) -> Manifest:
-    """Resolve `latest` to the newest snapshot that contains all databases of a cluster.
+def find_latest(window: RecoveryWindow, source_cluster: str, lineage: Lineage | None, policy: str = "") -> Manifest:
+    """Resolve `latest` to a cluster's newest snapshot of all databases, or to the newest one of its `policy`.
 
     A repository may hold snapshots of several clusters. The user can choose one by name or id with `source_cluster`.
     The default is the first cluster in `lineage` that has such a snapshot: the calling cluster, then the cluster that
@@ -321,11 +327,11 @@ def _find_latest(repository: Repository, source_cluster: str, lineage: Lineage |
     Fail rather than return stale data: if a newer manifest is damaged, or if a promoted standby has replaced the
     cluster (a takeover). Selecting the replaced cluster by id shows that the user does want its data.
     """
-    window = compute_window(repository)
     rule = LineageRule(window)
     manifests = window.manifests
     is_selected_by_id = is_cluster_selected_by_id(manifests, source_cluster)
-    in_lineage = [manifest for manifest in manifests if lineage and manifest.complete and lineage.includes(manifest)]
+    eligible = [manifest for manifest in manifests if can_be_latest(manifest, policy)]
+    in_lineage = [manifest for manifest in eligible if lineage and lineage.includes(manifest)]
     if lineage and in_lineage and not source_cluster:
         manifests = in_lineage
         nearest_cluster_id = min({manifest.cluster_id for manifest in in_lineage}, key=lineage.cluster_ids.index)
@@ -338,13 +344,17 @@ def _find_latest(repository: Repository, source_cluster: str, lineage: Lineage |
 
     # Snapshot ids start with a timestamp, so even an unreadable manifest can be recognized as newer or older.
     candidates = select_cluster_snapshots(manifests, source_cluster)
-    newest_id = max((manifest.snapshot_id for manifest in candidates if manifest.complete), default="")
+    newest_id = max((manifest.snapshot_id for manifest in candidates if can_be_latest(manifest, policy)), default="")
     newest_damaged_id = max(window.damaged_manifests, default="")
     if may_be_newer(newest_damaged_id, newest_id):
         raise window.damaged_manifests[newest_damaged_id]
 
-    latest = find_latest_snapshot(manifests, source_cluster, repository.location)
-    newest_timeline = rule.select_timelines(source_cluster)[0]
+    latest = find_latest_snapshot(manifests, source_cluster, window.repository.location, policy)
+    if any(manifest.complete for manifest in select_cluster_snapshots(window.manifests, source_cluster)):
+        newest_timeline = rule.select_timelines(source_cluster)[0]
+    else:
+        # The policy backs up only some databases, and no other policy backs up all of them.
+        newest_timeline = rule.cut_timeline(window.get_timeline(latest.timeline_id))
     if not is_selected_by_id and (newest_timeline.takeover is not None or rule.is_after_takeover(latest, lineage)):
         raise rule.build_choice_error([newest_timeline])
     return latest

@@ -1,12 +1,13 @@
-"""Decides what a restore loads: the snapshot, the log position, the users and the exclusions.
+"""Decides what a restore loads: the repository, the snapshot, the log position, the users and the exclusions.
 
 Every restore is planned here, whether a command writes local directories or a coordinator fills waiting nodes. The
 decision is made once for all nodes, because the replicas must be identical. Planning changes nothing.
 """
 
 import copy
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 
 import msgspec
 
@@ -19,22 +20,23 @@ from quiesce.errors import (
     SiteIsStandby,
     StagingSharesAuthority,
     UnknownSnapshot,
-    UnknownTarget,
 )
 from quiesce.limits import REVOKED_ACCESS_BYTES
-from quiesce.records.changes import ChangePosition
-from quiesce.text import format_time
+from quiesce.records.changes import ChangePosition, format_statement_id
+from quiesce.text import format_exact_time, format_time
 from quiesce.v1.node_pb2 import NodeStatus, RestoreExclusions, RestoreNodeRequest, RestorePlan, RevokedAccess
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce.v1.snapshots_pb2 import RestoreSnapshotRequest
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.window import get_snapshot_position
 from quiesce_core.repository.repository import Repository
-from quiesce_core.repository.snapshots.names import NamedSnapshot, find_restore_point, is_valid_name, resolve_name
+from quiesce_core.repository.snapshots.choice import ChosenPoint, PointRequest, choose_point
+from quiesce_core.repository.snapshots.copies import NewerCopy, RepositorySource
 from quiesce_core.repository.snapshots.revocations import find_revoked_access
-from quiesce_core.repository.snapshots.targets import find_point, resolve_target
+from quiesce_core.repository.snapshots.targets import resolve_target
 from quiesce_core.snapshot.manifest import LATEST, Manifest, PolicyDocument, encode_manifest
 from quiesce_core.snapshot.origin import build_origin
+from quiesce_core.snapshot.restore_command import format_restore
 
 _END = RecoveryTarget(end=True)
 # Nodes that support only a lower level ignore `RestoreExclusions.revoked_access`.
@@ -52,6 +54,9 @@ class PlannedRestore:
     exclusions: RestoreExclusions
     # The snapshot was chosen by its id, although changes were archived after it.
     omits_later_changes: bool = False
+    # See `ChosenPoint`. The name is empty for a snapshot file.
+    repository_name: str = ""
+    newer_copy: NewerCopy | None = None
 
     @property
     def until(self) -> ChangePosition | None:
@@ -71,18 +76,20 @@ class PlannedRestore:
         return RestorePlan(
             snapshot_id=self.snapshot.snapshot_id,
             point=self.point,
-            origin=build_origin(self.repository.location, self.snapshot, self.point),
+            origin=build_origin(self.repository_name or self.repository.location, self.snapshot, self.point),
             manifest=encode_description(self.snapshot),
             protection=self.repository.protection.to_message(),
             with_users=self.with_users,
             staging=self.exclusions.staging,
             omits_later_changes=self.omits_later_changes,
+            newer_repository=self.newer_copy.name if self.newer_copy else "",
+            newer_repository_end_ms=self.newer_copy.end_ms if self.newer_copy else 0,
             revoked_access=self.exclusions.revoked_access,
         )
 
 
 def plan_restore(
-    repository: Repository,
+    repositories: Mapping[str, RepositorySource],
     request: RestoreSnapshotRequest,
     *,
     nodes: Collection[NodeStatus],
@@ -92,8 +99,8 @@ def plan_restore(
     """Resolve a request to one recovery point, and check that the point suits the request.
 
     Args:
-        repository: contains the snapshots and the archives.
-        request: what to restore. Its `repository` and `members` are not used.
+        repositories: see `choose_point`.
+        request: what to restore. Its `repository` is empty or a key of `repositories`. Its `members` are not used.
         nodes: the running nodes that will load the data. Empty for a restore into directories.
         earlier: the request of an interrupted restore that some nodes of the new cluster have already finished.
         on_wait: see `resolve_target`.
@@ -103,31 +110,72 @@ def plan_restore(
         InvalidRequest: an exclusion is malformed, a node is too old, or the snapshot cannot be the base of a standby.
         StagingSharesAuthority: certificates of the snapshot's cluster would be valid in a staging cluster.
         SiteIsStandby: the request would create a primary on nodes that are configured as a standby.
-        The errors of `resolve_target`.
+        The errors of `choose_point`.
     """
     for node in nodes:
         # Refuse rather than assume `--standby`, which would replay the changes that a restore to a time leaves out.
         if node.standby and not request.standby:
             raise SiteIsStandby(node_id=node.node_id)
-    request = _move_restore_point_to_target(repository, request)
+    wanted = build_point_request(request, on_wait)
     if earlier is not None:
-        request = _pin_to_earlier_point(repository, request, earlier)
-    target = request.at if request.HasField("at") else None
-    if request.standby and target is None and earlier is None:
-        # A standby keeps following the archive, so by default it starts at the latest archived change.
-        target = _END
+        wanted = _pin_to_earlier_point(repositories, wanted, earlier, is_standby=request.standby)
+    # A standby keeps following the archive, so by default it starts at the latest archived change.
+    implies_end = request.standby and wanted.target is None and earlier is None
+    if implies_end and (wanted.name == LATEST or choose_point(repositories, wanted).point is None):
+        wanted = replace(wanted, target=_END)
 
-    snapshot, point = find_point(repository, request.snapshot_id, request.source_cluster, target, on_wait=on_wait)
-    plan = replace(plan_snapshot_restore(repository, snapshot, request, nodes), point=point)
+    chosen = choose_point(repositories, wanted)
+    plan = replace(
+        plan_snapshot_restore(chosen.repository, chosen.snapshot, request, nodes),
+        point=chosen.point,
+        repository_name=chosen.repository_name,
+    )
     if request.standby:
+        # The standby does not stop at this point, so a lag of its repository loses nothing.
         _check_standby_base(plan)
-    elif target is None and earlier is None:
-        plan = replace(plan, omits_later_changes=_find_later_changes(repository, snapshot, request))
+    elif earlier is None:
+        omits_later_changes = chosen.point is None and _find_later_changes(chosen, wanted)
+        plan = replace(plan, omits_later_changes=omits_later_changes, newer_copy=chosen.newer_copy)
 
     # A standby needs no such list, because it goes on to apply all later changes.
     if plan.with_users and not request.standby and not plan.exclusions.revocations:
         plan.exclusions.revoked_access.CopyFrom(_choose_revoked_access(plan, nodes, earlier))
     return plan
+
+
+def build_point_request(request: RestoreSnapshotRequest, on_wait: Callable[[str], None] | None = None) -> PointRequest:
+    """Return the part of a restore request that selects the recovery point."""
+    return PointRequest(
+        request.snapshot_id,
+        request.at if request.HasField("at") else None,
+        request.source_cluster,
+        request.policy,
+        request.repository,
+        on_wait=on_wait,
+        format_choice=partial(_format_command, request),
+    )
+
+
+def _format_command(request: RestoreSnapshotRequest, repository_name: str) -> str:
+    """Return the command that repeats a request with one repository."""
+    selection = [] if request.snapshot_id == LATEST and request.HasField("at") else [request.snapshot_id]
+    target = request.at
+    match target.WhichOneof("kind"):
+        case "time_ms":
+            selection += ["--at", format_exact_time(target.time_ms)]
+        case "position":
+            selection += ["--at", str(ChangePosition.from_message(target.position))]
+        case "name" | "end":
+            selection += ["--at", target.name or "end"]
+        case "before_statement":
+            selection += ["--before", format_statement_id(target.before_statement)]
+    if request.policy:
+        selection += ["--policy", request.policy]
+    if request.source_cluster:
+        selection += ["--source-cluster", request.source_cluster]
+    exclusions = copy.deepcopy(request.exclusions)
+    exclusions.staging |= request.staging
+    return f"`{format_restore(selection, repository_name, exclusions, standby=request.standby)}`"
 
 
 def plan_snapshot_restore(
@@ -190,64 +238,49 @@ def _choose_revoked_access(
     return revoked
 
 
-def _move_restore_point_to_target(repository: Repository, request: RestoreSnapshotRequest) -> RestoreSnapshotRequest:
-    """Rewrite `restore NAME` as `restore latest --at NAME` if the name is a restore point."""
-    if request.HasField("at") or not is_valid_name(request.snapshot_id):
-        return request
-    try:
-        find_restore_point(repository, request.snapshot_id, request.source_cluster)
-    except UnknownTarget, OutsideRecoveryWindow:
-        return request
-    moved = copy.deepcopy(request)
-    moved.snapshot_id = LATEST
-    moved.at.name = request.snapshot_id
-    return moved
-
-
 def _pin_to_earlier_point(
-    repository: Repository, request: RestoreSnapshotRequest, earlier: RestoreNodeRequest
-) -> RestoreSnapshotRequest:
+    repositories: Mapping[str, RepositorySource], wanted: PointRequest, earlier: RestoreNodeRequest, *, is_standby: bool
+) -> PointRequest:
     """Replace `latest`, a label, `end` or a relative time with the recovery point that the interrupted restore used.
 
     These may have moved since, but all nodes must start from the same data. An explicit id or an absolute target is
     kept, so that the caller gets an error if it selects a different point.
     """
-    is_latest = request.snapshot_id == LATEST
-    if not is_latest and not _is_name_of(repository, request.snapshot_id, earlier.snapshot_id):
-        return request
+    target = wanted.target
+    if wanted.name != LATEST:
+        # The name counts if it matches the earlier snapshot, even if it also matches snapshots that were taken since.
+        by_name = replace(wanted, target=None, is_visible=lambda manifest: manifest.snapshot_id == earlier.snapshot_id)
+        try:
+            named = choose_point(repositories, by_name)
+        except UnknownSnapshot:
+            return wanted
+        if named.point is not None and target is None:
+            target = RecoveryTarget(name=wanted.name)
+        elif named.snapshot.snapshot_id != earlier.snapshot_id:
+            return wanted
 
-    implies_newest_state = not request.HasField("at") and (is_latest or request.standby)
-    pinned = RestoreSnapshotRequest()
-    pinned.CopyFrom(request)
-    pinned.snapshot_id = earlier.snapshot_id
-    # The snapshot may belong to an ancestor of the requested cluster.
-    pinned.ClearField("source_cluster")
-    if implies_newest_state or request.at.end or request.at.relative:
-        pinned.ClearField("at")
-        if earlier.HasField("until"):
-            pinned.at.position.CopyFrom(earlier.until)
-    return pinned
-
-
-def _is_name_of(repository: Repository, name: str, snapshot_id: str) -> bool:
-    """Return whether a name matches this snapshot, even if it also matches snapshots that were taken since."""
-    try:
-        named = resolve_name(repository, name, is_visible=lambda manifest: manifest.snapshot_id == snapshot_id)
-    except UnknownSnapshot:
-        return False
-    return named == NamedSnapshot(snapshot_id)
+    has_moved = (wanted.name == LATEST or is_standby) if target is None else (target.end or target.relative)
+    if has_moved:
+        target = RecoveryTarget(position=earlier.until) if earlier.HasField("until") else None
+    # The snapshot may belong to an ancestor of the requested cluster, or to another policy.
+    return replace(wanted, name=earlier.snapshot_id, target=target, source_cluster="", policy="")
 
 
-def _find_later_changes(repository: Repository, snapshot: Manifest, request: RestoreSnapshotRequest) -> bool:
+def _find_later_changes(chosen: ChosenPoint, wanted: PointRequest) -> bool:
     """Return whether changes may have been archived after a snapshot that the caller chose by its id.
 
     For `latest`, raise an error instead, because that caller expects to lose nothing.
     """
+    snapshot = chosen.snapshot
     if not snapshot.complete:
         return False
-    is_latest = request.snapshot_id == LATEST
+    is_latest = wanted.name == LATEST
+    if is_latest and chosen.newer_copy is not None and not (wanted.repository or wanted.policy):
+        raise LaterChangesExist(time=format_time(chosen.newer_copy.end_ms), snapshot_id=snapshot.snapshot_id)
     try:
-        end = resolve_target(repository, _END, snapshot_id=snapshot.snapshot_id, source_cluster=request.source_cluster)
+        end = resolve_target(
+            chosen.repository, _END, snapshot_id=snapshot.snapshot_id, source_cluster=wanted.source_cluster
+        )
     except OutsideRecoveryWindow, SeveralClusters, DamagedObject:
         if is_latest:
             raise

@@ -4,13 +4,13 @@ The result is a base snapshot and a log position; the snapshot's records are not
 once, and passes the result to every node and every retry (docs/decisions/0125-a-target-becomes-one-position.md).
 
 A repository may contain several timelines (docs/formats/archive.md, "Terms"), and archive/lineage_rule.py decides which
-of them are searched. An ambiguous target is an error, never a guess.
+of them are searched. An ambiguous target is an error, never a guess. Commands come here through choice.py.
 """
 
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from quiesce.durations import SLOW_POLL_S
 from quiesce.errors import (
@@ -47,14 +47,8 @@ from quiesce_core.repository.archive.window import (
 from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.snapshots.names import (
     NamedRestorePoint,
-    NamedSnapshot,
-    SnapshotFilter,
-    accept_any_snapshot,
     find_restore_point,
     find_snapshot,
-    find_snapshot_id,
-    read_cluster_manifest,
-    resolve_name,
 )
 from quiesce_core.snapshot.lineage import (
     Lineage,
@@ -73,47 +67,8 @@ class _Boundary(NamedTuple):
     position: ChangePosition
 
 
-def find_point(
-    repository: Repository,
-    snapshot_id: str,
-    source_cluster: str,
-    target: RecoveryTarget | None,
-    *,
-    lineage: Lineage | None = None,
-    is_visible: SnapshotFilter = accept_any_snapshot,
-    database: str = "",
-    **options: Any,
-) -> tuple[Manifest, ResolvedTarget | None]:
-    """Return the base snapshot of a recovery point, and the resolved target (None if there is no `target`).
-
-    If `snapshot_id` is the name of a restore point, that is the target. `resolve_name` and `resolve_target` describe
-    the options and the errors.
-    """
-    if target is None:
-        named = resolve_name(repository, snapshot_id, source_cluster, lineage, is_visible=is_visible)
-        if isinstance(named, NamedSnapshot):
-            snapshot = read_cluster_manifest(repository, named.snapshot_id, source_cluster)
-            if snapshot_id == LATEST and snapshot.ancestors and (source_cluster or lineage is None):
-                LineageRule(compute_window(repository)).refuse_possible_trial(snapshot.cluster_id, source_cluster)
-            return snapshot, None
-        point = _resolve_restore_point(named, database)
-        return repository.read_manifest(point.snapshot_id), point
-    if snapshot_id != LATEST:
-        snapshot_id = find_snapshot_id(repository, snapshot_id, source_cluster, is_visible=is_visible)
-    point = resolve_target(
-        repository,
-        target,
-        snapshot_id=snapshot_id,
-        source_cluster=source_cluster,
-        lineage=lineage,
-        database=database,
-        **options,
-    )
-    return repository.read_manifest(point.snapshot_id), point
-
-
 def check_is_snapshot(name: str, point: ResolvedTarget | None) -> None:
-    """Raise NotASnapshot if `find_point` found a point without a target, because `name` is a restore point."""
+    """Raise NotASnapshot if `choose_point` found a point without a target, because `name` is a restore point."""
     if point is not None:
         raise NotASnapshot(name=name, position=ChangePosition.from_message(point.position))
 
@@ -128,6 +83,7 @@ def resolve_target(
     database: str = "",
     live_log: tuple[str, ChangeLogStatus] | None = None,
     on_wait: Callable[[str], None] | None = None,
+    scope: SearchScope | None = None,
 ) -> ResolvedTarget:
     """Resolve a recovery target to a base snapshot and a log position, which `RecoveryPoint` can then read.
 
@@ -142,6 +98,7 @@ def resolve_target(
             since its last change file, so that a later time resolves to the end of the archive.
         on_wait: if set, a time just past the end of the archive waits for the next change file. The callback
             receives a message for the user.
+        scope: with `latest`, the timelines to search, if the caller has already selected them.
 
     Raises:
         OutsideRecoveryWindow: the target cannot be restored. The error suggests the nearest points that can.
@@ -160,7 +117,7 @@ def resolve_target(
 
     # Step 1: decide which timelines to search.
     if snapshot_id == LATEST:
-        scope = select_cluster_scope(compute_window(repository), source_cluster, lineage)
+        scope = scope or select_cluster_scope(compute_window(repository), source_cluster, lineage)
     else:
         snapshot = _find_complete_snapshot(repository, snapshot_id, source_cluster)
         if kind == "position":
@@ -205,13 +162,14 @@ def _resolve_named_target(
         source_cluster = build_id_selector(base.cluster_id)
     named = find_restore_point(repository, target.name, source_cluster, lineage)
     if base is None:
-        return _resolve_restore_point(named, database)
+        return resolve_restore_point(named, database)
     if base.timeline_id != named.timeline.id:
         raise _build_window_error(repository, target, f"snapshot {base.snapshot_id} belongs to another timeline")
     return _describe_point(named.timeline.archive, base, named.position, named.time_ms)
 
 
-def _resolve_restore_point(named: NamedRestorePoint, database: str) -> ResolvedTarget:
+def resolve_restore_point(named: NamedRestorePoint, database: str) -> ResolvedTarget:
+    """Return the point of a restore point. Its warnings are limited to `database`, if that is set."""
     point = _describe_point_with_fallback(named.timeline, named.base, named.position, named.time_ms)
     point.warnings.extend(_describe_cut_statements(named.timeline, point, database))
     return point
@@ -318,7 +276,7 @@ def _resolve_in_history(scope: SearchScope, target: RecoveryTarget, database: st
             detail = f"the archive contains no statement with this id{where}. New statements appear after a few seconds"
         else:
             detail = _describe_nearest(scope.searched, target)
-        raise _build_window_error(window.repository, target, detail)
+        raise _build_window_error(scope.timelines[0].archive.repository, target, detail)
 
     timeline, point = next(iter(matches.items()))
     # A cluster that was rolled back reuses the positions of its abandoned timeline, which makes them ambiguous.
@@ -341,7 +299,7 @@ def _resolve_end(rule: LineageRule, timeline: Timeline, target: RecoveryTarget, 
     `selector` is the cluster name or id that the caller asked for, if any. `target` is only used in errors.
     """
     window = rule.window
-    repository = window.repository
+    repository = timeline.archive.repository
     if timeline.takeover is not None:
         detail = "the promoted standby has no snapshot in this repository yet, or the arguments exclude it"
         raise _build_window_error(repository, target, f"{detail}. {_describe_takeover(timeline, timeline.takeover)}")
@@ -382,7 +340,7 @@ def _check_only_timeline(rule: LineageRule, timeline: Timeline, selector: str) -
         candidates = [other for other in siblings if not rule.window.is_abandoned(other)]
     else:
         candidates = [other for other in siblings if not rule.window.is_abandoned(other) or other.snapshots]
-    if candidates != [timeline] or timeline.list_foreign_snapshots():
+    if [candidate.id for candidate in candidates] != [timeline.id] or timeline.list_foreign_snapshots():
         raise rule.build_choice_error(siblings)
 
 

@@ -5,7 +5,7 @@ Checks that the values schema cannot express. They run before any object is chan
 {{- if and .at .before }}
 {{- fail "bootstrap.recovery: specify `at` or `before`, not both." }}
 {{- end }}
-{{- if not (or (eq .repository "default") (hasKey $.Values.repositories .repository)) }}
+{{- if not (or (has .repository (list "" "default")) (hasKey $.Values.repositories .repository)) }}
 {{- fail (printf "bootstrap.recovery.repository: `%s` is neither `default` nor a name in `repositories`." .repository) }}
 {{- end }}
 {{- end }}

@@ -30,7 +30,9 @@ spec:
         - {{ printf "--before=%s" . | quote }}
         {{- end }}
         - --source-cluster={{ include "quiesce.text" ($recovery.sourceCluster | default .Values.clusterName) }}
-        - --repository={{ $recovery.repository }}
+        {{- with $recovery.repository }}
+        - --repository={{ . }}
+        {{- end }}
         {{- if $recovery.standby }}
         - --standby
         {{- end }}

@@ -52,7 +52,9 @@ def store(source: ArchivedReplica, account: Account | None) -> None:
 
 
 def plan(repository: Repository, earlier: RestoreNodeRequest | None = None, **fields: Any) -> PlannedRestore:
-    return plan_restore(repository, RestoreSnapshotRequest(snapshot_id="s1", **fields), nodes=(), earlier=earlier)
+    return plan_restore(
+        {"default": repository}, RestoreSnapshotRequest(snapshot_id="s1", **fields), nodes=(), earlier=earlier
+    )
 
 
 def load(planned: PlannedRestore) -> Account | None:
@@ -254,4 +256,6 @@ def test_late_node_gets_the_same_users_as_the_others(revoked: ArchivedReplica) -
 def test_node_that_would_ignore_the_revocations_is_refused(revoked: ArchivedReplica) -> None:
     nodes = [NodeStatus(node_id=2, version="0.7.0", supported_level=5)]
     with pytest.raises(InvalidRequest, match="node 2 runs version"):
-        plan_restore(revoked.repository, RestoreSnapshotRequest(snapshot_id="s1"), nodes=nodes, earlier=None)
+        plan_restore(
+            {"default": revoked.repository}, RestoreSnapshotRequest(snapshot_id="s1"), nodes=nodes, earlier=None
+        )

@@ -10,6 +10,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from dev.harness.archives import make_change, publish_empty_snapshot, write_archive
 from dev.harness.waiting import async_until
 from quiesce import errors
 from quiesce.client import AsyncCoordinator
@@ -40,7 +41,13 @@ from quiesce_core.server.access import CALLER, Caller
 from tests.support.cluster import CLUSTER_ID, InProcessCluster
 from tests.support.cluster.network import MemoryServer
 from tests.support.coordinator.drills import SNAPSHOT_INDEX, FakeTemporaryCluster, put_snapshot
-from tests.support.coordinator.parts import AnyRepositories, LeadingJobs, make_context, new_repository
+from tests.support.coordinator.parts import (
+    AnyRepositories,
+    LeadingJobs,
+    make_context,
+    make_statement_search,
+    new_repository,
+)
 from tests.support.coordinator.specs import make_spec
 from tests.support.nodes.changes import set_change_log
 
@@ -57,7 +64,13 @@ class Coordinator:
         self.repository = repository
         self.temporary = FakeTemporaryCluster()
         self.context = make_context(cluster, AnyRepositories(repository), lambda: self.time_ms)
-        handler = DrillHandler(cluster.async_client, self.context.repositories, lambda: self.temporary, DrillTimeouts())
+        handler = DrillHandler(
+            cluster.async_client,
+            self.context.repositories,
+            make_statement_search(cluster),
+            lambda: self.temporary,
+            DrillTimeouts(),
+        )
         self.leading = LeadingJobs(cluster, name=name, other_handlers=[handler])
         self.jobs, self.policies = self.leading.jobs, self.context.policies
         self.scheduler = Scheduler(
@@ -253,6 +266,25 @@ async def test_manual_drill_counts_for_its_policy(coordinator: Coordinator) -> N
             await run_drill(client, "s1", policy="hourly")
         with pytest.raises(errors.UnknownPolicy):
             await run_drill(client, policy="nobody")
+
+
+async def test_drill_of_a_point_in_time_verifies_no_snapshot(coordinator: Coordinator, repository: str) -> None:
+    opened = open_repository(repository)
+    publish_empty_snapshot(opened, CLUSTER_ID, 1, policy="hourly")
+    write_archive(opened, CLUSTER_ID, [make_change(2), make_change(3)], after=ChangePosition(1))
+    coordinator.temporary.counts = {}
+    coordinator.temporary.check_result = replace(coordinator.temporary.check_result, records={})
+    spec = make_spec("hourly", cron="0 0 1 1 *", assertions=[Assertion(database="people", query="SELECT true")])
+    await coordinator.add(spec=spec, drills=None)
+    async with serving(coordinator) as client:
+        for policy in ("", "hourly"):
+            job = (await (await client.run(at="2", policy=policy)).wait()).proto
+            assert job.drill.origin.position == coordinator.temporary.until == ChangePosition(2).to_message()
+            assert ("assert" in coordinator.temporary.calls) is bool(policy)
+        with pytest.raises(errors.OutsideRecoveryWindow):
+            await client.run(at="9")
+    assert not read_verified_times(opened, [job.snapshot_id])
+    assert (await coordinator.policy()).drills is None
 
 
 async def test_a_policy_without_snapshot_has_nothing_to_drill(coordinator: Coordinator) -> None:

@@ -90,6 +90,7 @@ class DrillHarness:
         self.address_with_profile = location
         self.expected_protection = Protection()
         self.location = location
+        self.name = "default"
         assertions = [Assertion(database="people", query=f"SELECT {name}") for name in "abc"]
         job = build_drill_job(RunDrillRequest(repository=location, snapshot_id="s1", assertions=assertions))
         job.state = JOB_STATE_RUNNING

@@ -29,6 +29,7 @@ from quiesce_coordinator.repositories.archiver_link import ArchiverLink
 from quiesce_coordinator.repositories.statements import StatementSearch
 from quiesce_core.repository import Repository
 from quiesce_core.repository.archive.search import MAX_STATEMENT_PAUSE_MS
+from quiesce_core.repository.snapshots.choice import PointRequest
 from quiesce_core.server.access import CALLER, Caller
 from quiesce_core.snapshot.lineage import Lineage
 from tests.support.core.archived_site import ArchivedSite
@@ -104,8 +105,8 @@ async def test_an_undo_waits_until_the_archive_has_its_statement(world: DelayedA
 async def test_a_recovery_waits_until_the_archive_has_its_statement(world: DelayedArchive) -> None:
     statement_id = world.site.run("INSERT INTO Note SET n = 1")
     world.requests_until_flush = 2
-    request = RecoverRequest(at=RecoveryTarget(before_statement=statement_id))
-    _, point = await world.search.find_point(world, request, Lineage("c1", ""))
+    request = PointRequest(target=RecoveryTarget(before_statement=statement_id), lineage=Lineage("c1", ""))
+    point = (await world.search.choose_point(world, request)).point
     assert ChangePosition.from_message(point.position) < world.site.position
 
 

@@ -14,8 +14,9 @@ from quiesce_cli.terminal.main import run
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.promotions import PromotionMarker, PromotionMarkers
+from quiesce_core.repository.snapshots.choice import PointRequest, choose_point_in
 from quiesce_core.repository.snapshots.names import find_snapshot
-from quiesce_core.repository.snapshots.targets import find_point, resolve_target
+from quiesce_core.repository.snapshots.targets import resolve_target
 from quiesce_core.snapshot.containers import seal_json
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import Ancestor, Takeover
@@ -150,9 +151,12 @@ def check_restore_is_refused(repository: Repository) -> None:
     for target in (END, None):
         for selector in ("", "shop"):
             with pytest.raises(SeveralClusters, match=r"source_cluster=.old.*source_cluster=.new"):
-                find_point(repository, "latest", selector, target)
+                choose_point_in(repository, PointRequest("latest", target, selector))
         for cluster_id in ("old", "new"):
-            assert find_point(repository, "latest", cluster_id, target)[0].cluster_id == cluster_id
+            assert (
+                choose_point_in(repository, PointRequest("latest", target, cluster_id)).snapshot.cluster_id
+                == cluster_id
+            )
 
 
 def test_restore_refuses_a_cluster_whose_original_may_have_been_idle(repository: Repository) -> None:
@@ -166,7 +170,7 @@ def test_restore_follows_a_cluster_whose_original_was_silent_or_handed_over(
     repository: Repository, second: int, fields: dict[str, Any]
 ) -> None:
     add_restored_cluster(repository, second, **fields)
-    assert choose(repository, END) == find_point(repository, "latest", "", None)[0].cluster_id == "new"
+    assert choose(repository, END) == choose_point_in(repository, PointRequest()).snapshot.cluster_id == "new"
 
 
 def test_original_without_an_archive_is_a_candidate_until_it_would_have_recorded_a_trial(tmp_path: Path) -> None:

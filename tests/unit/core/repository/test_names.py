@@ -96,7 +96,7 @@ def test_interrupted_restore_keeps_its_snapshot_when_the_label_is_used_again(rep
 
     def plan(name: str) -> str:
         request = RestoreSnapshotRequest(snapshot_id=name)
-        return plan_restore(repository, request, nodes=(), earlier=earlier).snapshot.snapshot_id
+        return plan_restore({"default": repository}, request, nodes=(), earlier=earlier).snapshot.snapshot_id
 
     assert plan("before") == "shop-1"
     # The caller compares this plan with the earlier one, and refuses it.

@@ -22,8 +22,8 @@ from quiesce_core.repository.archive.archive_format import (
 from quiesce_core.repository.archive.coverage import summarize_full_groups
 from quiesce_core.repository.archive.promotions import PromotionMarker, PromotionMarkers
 from quiesce_core.repository.maintenance.archive_upkeep import copy_archive, prune_archive
+from quiesce_core.repository.snapshots.choice import PointRequest, choose_point_in
 from quiesce_core.repository.snapshots.names import list_restore_points
-from quiesce_core.repository.snapshots.targets import find_point
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import Ancestor, Takeover
 
@@ -53,9 +53,11 @@ def find(
     repository: Repository, name: str, source_cluster: str = "", lineage: Lineage | None = None
 ) -> tuple[str, int]:
     """Return the base snapshot and the log index of a restore point, which must not depend on how it is specified."""
-    _, point = find_point(repository, "latest", source_cluster, parse_target(name), lineage=lineage)
+    point = choose_point_in(
+        repository, PointRequest("latest", parse_target(name), source_cluster, lineage=lineage)
+    ).point
     assert point is not None
-    assert find_point(repository, name, source_cluster, None, lineage=lineage)[1] == point
+    assert choose_point_in(repository, PointRequest(name, None, source_cluster, lineage=lineage)).point == point
     return point.snapshot_id, point.position.index
 
 
@@ -109,7 +111,7 @@ def test_later_label_does_not_hide_a_restore_point(repository: Repository) -> No
     publish_empty_snapshot(repository, "a", 8, label="marked")
     publish_empty_snapshot(repository, "a", 9, label="expired")
     assert find(repository, "marked") == ("a-3", 5)
-    assert find_point(repository, "expired", "", None)[0].snapshot_id == "a-9"
+    assert choose_point_in(repository, PointRequest("expired")).snapshot.snapshot_id == "a-9"
 
 
 def test_name_is_searched_in_one_history(repository: Repository) -> None:

@@ -9,9 +9,11 @@ from quiesce.records.recovery_target import format_point
 from quiesce.rpc.conversion import stream_protos
 from quiesce.text import format_duration, format_size, format_time
 from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED, Job, JobProgress
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget
+from quiesce_cli.option_names import translate_arguments
 from quiesce_cli.terminal.clients import connect_coordinator
 from quiesce_cli.terminal.commands.backups.policies import assert_option
-from quiesce_cli.terminal.completion import complete_policies, complete_snapshots
+from quiesce_cli.terminal.completion import complete_snapshots
 from quiesce_cli.terminal.formatting import RepositoryWaitPrinter, format_job, format_job_duration, format_properties
 from quiesce_cli.terminal.options import (
     NAMED_REPOSITORY,
@@ -20,20 +22,17 @@ from quiesce_cli.terminal.options import (
     coordinator_option,
 )
 from quiesce_cli.terminal.output import Output, StagedProgress, pass_output
-from quiesce_cli.terminal.source.point import Source
-from quiesce_cli.terminal.source.routes import CoordinatorRoute
+from quiesce_cli.terminal.source.options import at_option, policy_option
 from quiesce_core.snapshot.manifest import LATEST
 from quiesce_core.snapshot.origin import format_origin
 
 
 @click.command("drill", cls=MutatingCommand)
 @click.argument("snapshot_id", shell_complete=complete_snapshots, metavar="[SNAPSHOT]", default="")
-@click.option(
-    "--policy",
-    shell_complete=complete_policies,
-    default="",
-    metavar="NAME",
-    help="Test this policy's latest snapshot, and record the result in the policy's status.",
+@at_option
+@policy_option(
+    "Test this policy's latest snapshot, and record the result in the policy's status. With --at, use only its "
+    "repository and assertions."
 )
 @click.option(
     "--repository",
@@ -48,13 +47,14 @@ from quiesce_core.snapshot.origin import format_origin
 def run_drill(
     output: Output,
     snapshot_id: str,
+    at: tuple[RecoveryTarget, ...],
     policy: str,
     repository: str | None,
     assertions: tuple[tuple[str, str], ...],
     source_cluster: str,
     coordinator: str,
 ) -> None:
-    """Test that a snapshot can be restored. SNAPSHOT defaults to the latest snapshot.
+    """Test that a snapshot or a point in time can be restored. SNAPSHOT defaults to the latest snapshot.
 
     $ quiesce drill --policy nightly
 
@@ -67,13 +67,24 @@ def run_drill(
     if policy and (snapshot_id or repository or source_cluster):
         raise click.UsageError("--policy cannot be combined with SNAPSHOT, --repository or --source-cluster.")
 
-    # Without --source-cluster, the coordinator chooses `latest` from the lineage of its cluster.
-    resolved_id = snapshot_id
-    if source_cluster:
-        route = CoordinatorRoute(Source(repository or "", coordinator, source_cluster))
-        resolved_id = route.find_id(snapshot_id or LATEST)
-    drills = connect_coordinator(coordinator).drills
-    drill = drills.run(resolved_id, repository=repository or "", policy=policy, assertions=assertions)
+    if len(at) > 1:
+        raise click.UsageError("Specify --at only once.")
+    target = at[0] if at else None
+
+    client = connect_coordinator(coordinator)
+    repository = repository or ""
+    # Without --source-cluster, the coordinator chooses from the lineage of its cluster.
+    if source_cluster and target is None:
+        snapshot_id = client.snapshots.find_id(
+            snapshot_id or LATEST, repository=repository, source_cluster=source_cluster
+        )
+    elif source_cluster:
+        details = client.snapshots.get(
+            snapshot_id or LATEST, repository=repository, source_cluster=source_cluster, at=target
+        )
+        snapshot_id = details.id
+        target = RecoveryTarget(position=details.proto.point.position)
+    drill = client.drills.run(snapshot_id, repository=repository, policy=policy, at=target, assertions=assertions)
     follow_drill(output, stream_protos(drill.watch()))
 
 
@@ -125,6 +136,8 @@ def format_drill(job: Job) -> str:
         "Index entries": f"{job.drill.index_entries:,}",
         "Links": f"{job.drill.links:,} resolved, {job.drill.dangling_links:,} dangling, as in the cluster",
     }
+    if job.drill.point.warnings:
+        lines["Warning"] = translate_arguments("; ".join(job.drill.point.warnings))
     if job.drill.HasField("restored_end"):
         base_id = job.drill.proven_from_snapshot_id
         if base_id:

@@ -47,7 +47,7 @@ from quiesce_cli.terminal.part_recovery import (
     parse_part_options,
 )
 from quiesce_cli.terminal.source.files import find_passphrase
-from quiesce_cli.terminal.source.options import add_point_options, pass_source
+from quiesce_cli.terminal.source.options import add_point_options, pass_source, policy_option
 from quiesce_cli.terminal.source.point import Source, print_origin
 from quiesce_core.snapshot.origin import format_origin
 
@@ -75,6 +75,7 @@ _READ_RIGHT_NOTICE = "The records are not shown, because viewing them requires t
     "--replace", is_flag=True, help="Replace the existing database. The old database is renamed, not deleted."
 )
 @add_point_options
+@policy_option("Recover from this policy's backups. SNAPSHOT defaults to its latest snapshot.")
 @add_part_options
 @coordinator_repository_option
 @click.option("--dry-run", is_flag=True, help="Show what would be recovered, without changing anything.")
@@ -115,7 +116,7 @@ def run_recovery(
     file is first uploaded to it. `confirm_and_run` then starts two jobs: a dry run, whose result is the plan shown to
     the user, and the real recovery. `options` select what to recover, and are passed to both jobs.
     """
-    options |= {"repository": source.repository, "source_cluster": source.source_cluster}
+    options["source_cluster"] = source.source_cluster
     # Use a dedicated client, because the shared client would keep the upload alive until the console exits.
     with create_coordinator(source.coordinator) as coordinator:
         if file is not None:
@@ -127,7 +128,8 @@ def run_recovery(
 
         def start_dry_run(change_limit: int) -> Iterator[JobProgress]:
             snapshot_id = "" if file else source.snapshot
-            job = run(snapshot_id, at=source.target, dry_run=True, change_limit=change_limit, **options)
+            selection: dict[str, Any] = {"repository": source.repository, "policy": source.policy, "at": source.target}
+            job = run(snapshot_id, **selection, dry_run=True, change_limit=change_limit, **options)
             return stream_protos(job.watch())
 
         def start_recovery(plan: Job) -> Iterator[JobProgress]:
@@ -135,7 +137,13 @@ def run_recovery(
             request = plan.recovery.request
             target = RecoveryTarget(position=request.point.position) if request.HasField("point") else None
             # Clients may have written while the user was reading the prompt, so the job checks `latest` again.
-            job = run(request.snapshot_id, at=target, protects_later_writes=request.protects_later_writes, **options)
+            job = run(
+                request.snapshot_id,
+                repository=request.repository,
+                at=target,
+                protects_later_writes=request.protects_later_writes,
+                **options,
+            )
             return stream_protos(job.watch())
 
         confirm_and_run(output, start_dry_run, start_recovery, dry_run=dry_run, detach=detach)

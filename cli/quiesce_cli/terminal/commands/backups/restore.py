@@ -80,10 +80,10 @@ from quiesce_cli.terminal.options import (
 from quiesce_cli.terminal.output import Output, StagedProgress, pass_output
 from quiesce_cli.terminal.restore_summary import RestoreSummary, describe_cluster_after_failure, print_plan
 from quiesce_cli.terminal.source.files import is_snapshot_file, open_user_file
-from quiesce_cli.terminal.source.options import add_point_options, pass_source
+from quiesce_cli.terminal.source.options import add_point_options, pass_source, policy_option
 from quiesce_cli.terminal.source.point import Source
 from quiesce_core.base.advanced_option import AdvancedOption
-from quiesce_core.base.paths import DEFAULT_REPOSITORY, build_past_address
+from quiesce_core.base.paths import build_past_address
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.snapshots.restore_plan import PlannedRestore, plan_restore, plan_snapshot_restore
 from quiesce_core.snapshot.manifest import LATEST, decode_manifest
@@ -117,11 +117,13 @@ class _LocalCluster:
 @click.command("restore")
 @click.argument("snapshot", type=NAME_OR_FILE, required=False, shell_complete=complete_snapshots)
 @add_point_options
+@policy_option("Restore from this policy's backups. SNAPSHOT defaults to its latest snapshot.")
 @click.option(
     "--repository",
     type=UNRESOLVED_REPOSITORY,
     metavar="NAME|ADDRESS",
-    help="Repository to restore from. Without --data, it must be in the coordinator's configuration.",
+    help="Repository to restore from. Without --data, it must be in the coordinator's configuration, and defaults to "
+    "the one that reaches furthest.",
 )
 @click.option(
     "--data",
@@ -263,8 +265,8 @@ def restore_snapshot(
     # With --repository, SNAPSHOT is never a file name. With --data alone, no coordinator provides a repository.
     is_file = not source.repository and is_snapshot_file(source.snapshot, has_repository=not data)
     file = Path(source.snapshot) if is_file else None
-    if file and (bucket_time is not None or source.source_cluster):
-        raise click.UsageError("--bucket-time and --source-cluster do not apply to a snapshot file.")
+    if file and (bucket_time is not None or source.source_cluster or source.policy):
+        raise click.UsageError("--bucket-time, --source-cluster and --policy do not apply to a snapshot file.")
     if data and not (source.repository or file):
         raise click.UsageError("--data requires either --repository ADDRESS or a snapshot file to restore from.")
     if data is None or file:
@@ -280,6 +282,7 @@ def restore_snapshot(
         # The name of a file need not be valid UTF-8.
         snapshot_id="" if file else source.snapshot,
         source_cluster=source.source_cluster,
+        policy=source.policy,
         at=source.target,
         exclusions=RestoreExclusions(
             databases=excluded_databases, indexes=excluded_indexes, users=without_users, revocations=without_revocations
@@ -324,7 +327,9 @@ def _plan_from_address(
     address = resolve_repository(click.get_current_context(), source.repository, RepositoryOpener.COMMAND)
     repository = open_repository(build_past_address(address, bucket_time) if bucket_time else address)
     # All directories are created together, so no node can have finished an earlier restore.
-    return plan_restore(repository, request, nodes=(), earlier=None, on_wait=output.print_message)
+    return plan_restore(
+        {repository.location: repository}, request, nodes=(), earlier=None, on_wait=output.print_message
+    )
 
 
 @contextmanager
@@ -496,6 +501,7 @@ def _restore_into_waiting_nodes(
     arguments: dict[str, Any] = {
         "repository": request.repository,
         "source_cluster": request.source_cluster,
+        "policy": request.policy,
         "at": request.at if request.HasField("at") else None,
         "exclude_databases": request.exclusions.databases,
         "exclude_indexes": request.exclusions.indexes,
@@ -557,11 +563,10 @@ def _explain_planning_failure(output: Output, error: BaseException, coordinator:
     """Print a hint, if one applies, for an error that occurred before any node started."""
     if isinstance(error, ClusterAwaitsRestore | DeadlineExceeded | Unavailable):
         output.print_message(_LOGIN_CHECK_HINT)
-    elif isinstance(error, UnknownSnapshot | RepositoryUnusable):
-        # There is no automatic fallback to another repository, because a copy may be older.
+    elif repository and isinstance(error, UnknownSnapshot | RepositoryUnusable):
         with suppress(QuiesceError):
             for name in connect_coordinator(coordinator).snapshot_records.list_repositories():
-                if name != (repository or DEFAULT_REPOSITORY):
+                if name != repository:
                     hint = f"Repository {name} may have a copy. To restore from it, use --repository {name}"
                     output.print_message(hint)
 

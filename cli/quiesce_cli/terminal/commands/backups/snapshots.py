@@ -40,7 +40,7 @@ from quiesce_cli.terminal.options import (
 )
 from quiesce_cli.terminal.output import Column, Output, pass_output
 from quiesce_cli.terminal.restore_summary import format_user_counts
-from quiesce_cli.terminal.source.options import add_source_options
+from quiesce_cli.terminal.source.options import add_source_options, policy_option
 from quiesce_cli.terminal.source.point import Source
 from quiesce_cli.terminal.source.routes import open_route
 from quiesce_core.base.paths import build_past_address
@@ -53,12 +53,14 @@ _MAX_LISTED_DATABASES = 3
 
 
 _label_option = click.option("--label", metavar="LABEL", help="List only the snapshots with this label.")
+_policy_option = policy_option("List only the snapshots of this policy, by default in its repository.")
 
 
 @click.group(
     name="snapshots", cls=RunbookGroup, runbook_commands=("accept-loss", "hand-over"), invoke_without_command=True
 )
 @_label_option
+@_policy_option
 @add_source_options
 @click.pass_context
 def snapshots_group(ctx: click.Context, label: str | None, source: Source) -> None:
@@ -67,9 +69,17 @@ def snapshots_group(ctx: click.Context, label: str | None, source: Source) -> No
     $ quiesce snapshots
     """
     if ctx.invoked_subcommand is None:
-        ctx.invoke(list_snapshots, label=label, repository=source.repository, coordinator=source.coordinator)
+        ctx.invoke(
+            list_snapshots,
+            label=label,
+            policy=source.policy,
+            repository=source.repository,
+            coordinator=source.coordinator,
+        )
     elif source.repository:
         raise click.UsageError(f"--repository must follow the subcommand: snapshots {ctx.invoked_subcommand} …")
+    elif source.policy:
+        raise click.UsageError(f"--policy must follow the subcommand: snapshots {ctx.invoked_subcommand} …")
     elif label is not None:
         raise click.UsageError(
             f"--label filters a list of snapshots: quiesce snapshots list --label {shlex.quote(label)}"
@@ -82,6 +92,7 @@ snapshots_group.add_command(run_diff)
 
 @snapshots_group.command(name="list")
 @_label_option
+@_policy_option
 @click.option(
     "--readable",
     is_flag=True,
@@ -109,11 +120,15 @@ def list_snapshots(output: Output, label: str | None, readable: bool, bucket_tim
         source = replace(source, repository=build_past_address(source.repository, bucket_time))
     # Only the coordinator enforces user rights. With direct access to the repository, every snapshot is readable.
     if readable and not source.is_direct:
+        if source.policy:
+            raise click.UsageError("--readable and --policy cannot be used together.")
         _list_readable_snapshots(output, source, label)
         return
 
     summaries = open_route(source).list_snapshots(damages.append)
-    matches = [summary for summary in summaries if label in (None, summary.label)]
+    matches = [
+        summary for summary in summaries if label in (None, summary.label) and source.policy in ("", summary.policy)
+    ]
     output.print_rows(matches, _build_snapshot_columns(output, summaries), {"snapshots": matches})
     if not output.json and summaries:
         protection = format_snapshot_protection(summaries[-1])

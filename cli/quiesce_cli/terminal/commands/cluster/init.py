@@ -7,7 +7,6 @@ The repositories are created first, because that step fails most often and canno
 marker file until all other files are durable, so the command can be rerun after any error, crash or power failure.
 """
 
-import math
 import os
 import shlex
 import shutil
@@ -32,8 +31,8 @@ from quiesce.errors import (
     SeveralClusters,
     UnknownSnapshot,
 )
-from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms, format_protection, format_time
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_cli.context_file import write_contexts
 from quiesce_cli.helm_release import SECRETS_FILE, VALUES_FILE, check_buckets, read_helm_values, write_release_files
 from quiesce_cli.host_directories import (
@@ -51,9 +50,7 @@ from quiesce_coordinator.config import parse_secret_url
 from quiesce_coordinator.scheduling.policies import format_suggested_policy
 from quiesce_core.base.durable_files import fsync, make_directories, remove_partial_user_files, write_durably
 from quiesce_core.base.paths import DEFAULT_REPOSITORY, parse_named_repositories, parse_repository_address
-from quiesce_core.repository import open_repository
-from quiesce_core.repository.archive.archive import Archive
-from quiesce_core.repository.archive.window import Timeline
+from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.keys.key_files import KeyFile, read_kit
 from quiesce_core.repository.keys.keys import CLUSTER_LABEL, RECOVERY_LABEL, create_repository, generate_key
 from quiesce_core.repository.keys.kit_file import KitAlarms, KitAuthority, KitRepository, RecoveryKit
@@ -67,6 +64,7 @@ from quiesce_core.repository.maintenance.recovery_kit import (
     write_authority,
     write_kit,
 )
+from quiesce_core.repository.snapshots.choice import PointRequest, choose_point
 from quiesce_core.repository.snapshots.names import find_snapshot
 from quiesce_core.repository.storage.format_file import MAX_LOCK_DAYS
 from quiesce_core.repository.storage.protection import PLAIN_VARIABLE, Protection
@@ -99,7 +97,8 @@ class PreparedRepositories:
         source_lock_days: in a staging cluster, the lock period of production's repository, which is not in that kit.
         latest_snapshots: the newest snapshot in each restorable repository, by repository name. The value is None if
             damage or multiple lineages make it impossible to determine.
-        window_ends: the last position that can be restored on top of each newest snapshot, by repository name.
+        opened: the repositories that could be read, by name.
+        source_cluster: the name of the cluster whose backups are restored.
         manifests: all snapshots with the cluster's name, across repositories and lineages.
         report: one line of output for each usable repository.
         warnings: problems that the operator must fix, each with its remedy.
@@ -110,7 +109,8 @@ class PreparedRepositories:
     kit_entries: list[KitRepository] = field(default_factory=list)
     source_lock_days: int = 0
     latest_snapshots: dict[str, Manifest | None] = field(default_factory=dict)
-    window_ends: dict[str, ChangePosition] = field(default_factory=dict)
+    opened: dict[str, Repository] = field(default_factory=dict)
+    source_cluster: str = ""
     manifests: list[Manifest] = field(default_factory=list)
     report: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
@@ -127,27 +127,19 @@ class PreparedRepositories:
         """The repositories that were created with locks, but are now in a directory."""
         return [entry.name for entry in self.kit_entries if entry.lock_days and not entry.effective_lock_days]
 
-    def choose_source(self, plan: ClusterPlan) -> tuple[str, Manifest | None]:
-        """Return the name and newest snapshot of the repository that reaches furthest. The first one wins a tie."""
+    def choose_source(self, plan: ClusterPlan) -> tuple[str, str]:
+        """Return the values of `--repository` and `--source-cluster`. Either is empty if the operator has to choose."""
+        # Avoid a snapshot id, which would also select a lineage, and force that snapshot even if it is damaged.
         if plan.standby:
             name = self._choose_followed_repository()
-            return name, self.latest_snapshots[name]
-
-        def get_recency(name: str) -> float:
-            manifest = self.latest_snapshots[name]
-            # Prefer a repository in which the operator has to choose, because a copy may be missing a lineage.
-            return manifest.log_position.time_ms if manifest else math.inf
-
-        name = max(self.latest_snapshots, key=get_recency)
-        if (newest := self.latest_snapshots[name]) is not None:
-            # Positions can be compared only within a timeline. The snapshots have chosen it.
-            names = [
-                other
-                for other, manifest in self.latest_snapshots.items()
-                if manifest is not None and manifest.timeline_id == newest.timeline_id
-            ]
-            name = max(names, key=lambda other: (self.window_ends[other], get_recency(other)))
-        return name, self.latest_snapshots[name]
+            return name, self.source_cluster if self.latest_snapshots[name] else ""
+        request = PointRequest(target=RecoveryTarget(end=True), source_cluster=self.source_cluster)
+        try:
+            return choose_point(self.opened, request).repository_name, self.source_cluster
+        except QuiesceError as error:
+            # The restore compares the same repositories, and its error then explains the choices.
+            name = _SOURCE_REPOSITORY if plan.staging else ""
+            return name, "" if isinstance(error, SeveralClusters | DamagedObject) else self.source_cluster
 
     def _choose_followed_repository(self) -> str:
         """Return the repository for a standby to follow: one with the current primary's backups, ideally off-site.
@@ -691,6 +683,8 @@ def _record_latest_snapshot(
     """
     repository = open_repository(address, key=key_file)
     manifests = repository.list_snapshots(lambda _: None)
+    prepared.opened[name] = repository
+    prepared.source_cluster = cluster_name
     prepared.manifests += select_cluster_snapshots(manifests, cluster_name)
     try:
         manifest = find_snapshot(repository, LATEST, cluster_name)
@@ -702,8 +696,6 @@ def _record_latest_snapshot(
         prepared.latest_snapshots[name] = None
         text = error.message()
     else:
-        base = Timeline(Archive(repository, manifest.timeline_id), [manifest]).build_base(manifest)
-        prepared.window_ends[name] = base.end if base else ChangePosition(manifest.log_position.index)
         prepared.latest_snapshots[name] = manifest
         text = f"Newest snapshot: {manifest.snapshot_id}, with data as of {format_time(manifest.log_position.time_ms)}."
     prepared.report.append(f"Repository {name}: {address}. {text}")
@@ -763,13 +755,14 @@ def _format_next_command(plan: ClusterPlan, prepared: PreparedRepositories) -> s
 
 
 def _format_restore_command(plan: ClusterPlan, prepared: PreparedRepositories) -> str:
-    name, manifest = prepared.choose_source(plan)
+    name, source_cluster = prepared.choose_source(plan)
     command = "quiesce restore --standby" if plan.standby else "quiesce restore --at end"
-    if name != DEFAULT_REPOSITORY:
+    # The restore chooses `default` by itself, unless it would compare it with a repository that cannot be read.
+    is_implied = name == DEFAULT_REPOSITORY and not plan.standby and prepared.opened.keys() == plan.repositories.keys()
+    if name and not is_implied:
         command += f" --repository {name}"
-    if manifest:
-        # Avoid a snapshot id, which would also select a lineage, and force that snapshot even if it is damaged.
-        command += f" --source-cluster {shlex.quote(manifest.cluster_name)}"
+    if source_cluster:
+        command += f" --source-cluster {shlex.quote(source_cluster)}"
     return command
 
 
