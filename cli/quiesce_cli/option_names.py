@@ -5,6 +5,8 @@ Errors reach Python and gRPC callers too, so they name an argument as Python doe
 """
 
 import re
+import shlex
+from collections.abc import Sequence
 
 # Other names are left alone, because an error may also quote the user's own text, such as an SQL condition.
 OPTIONS_BY_ARGUMENT = {
@@ -48,11 +50,23 @@ OPTIONS_BY_ARGUMENT = {
 }
 _ARGUMENT = re.compile(rf'({"|".join(OPTIONS_BY_ARGUMENT)})=(?:True|"([^"`\s]+)")?')
 _ARGUMENT_LIST = re.compile(rf"`{_ARGUMENT.pattern}(?:, {_ARGUMENT.pattern})*`")
+_CLUSTER_CHOICE = re.compile(r'(^|, or )`source_cluster="([^"`]+)"`')
 
 
 def translate_arguments(message: str) -> str:
     """Return an error message in which each argument is replaced with its option."""
     return _ARGUMENT_LIST.sub(lambda match: _ARGUMENT.sub(_format_option, match[0].replace(", ", " ")), message)
+
+
+def format_cluster_choices(choices: str, arguments: Sequence[str]) -> str:
+    """Replace each choice that consists of a `source_cluster=` with the user's command line for that cluster."""
+    option = OPTIONS_BY_ARGUMENT["source_cluster"]
+    kept = [
+        word
+        for previous, word in zip(["", *arguments], arguments, strict=False)
+        if option not in (previous, word.partition("=")[0])
+    ]
+    return _CLUSTER_CHOICE.sub(lambda match: f"{match[1]}`{shlex.join(['quiesce', *kept, option, match[2]])}`", choices)
 
 
 def _format_option(match: re.Match[str]) -> str:

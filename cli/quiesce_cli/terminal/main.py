@@ -10,6 +10,7 @@ from typing import Any
 import click
 from click.shell_completion import CompletionItem, add_completion_class
 
+from quiesce_cli.option_names import format_cluster_choices
 from quiesce_cli.terminal.commands.completion import COMPLETION_CLASSES
 from quiesce_cli.terminal.encodings import TEXT
 from quiesce_cli.terminal.options import (
@@ -212,11 +213,20 @@ cli.params += [build_context_option(), build_timeout_option()]
 _add_shared_options(cli)
 
 
-def is_daemon_command(arguments: Sequence[str]) -> bool:
-    """Return whether a command line starts a daemon. This runs no callbacks, and imports no command."""
+def _find_command_name(arguments: Sequence[str]) -> str:
     parser = cli.make_parser(click.Context(cli, resilient_parsing=True))
     _options, words, _order = parser.parse_args(list(arguments))
-    return bool(words) and words[0] in _DAEMON_COMMANDS
+    return words[0] if words else ""
+
+
+def is_daemon_command(arguments: Sequence[str]) -> bool:
+    """Return whether a command line starts a daemon. This runs no callbacks, and imports no command."""
+    return _find_command_name(arguments) in _DAEMON_COMMANDS
+
+
+def _accepts_source_cluster(arguments: Sequence[str]) -> bool:
+    command = cli.get_command(click.Context(cli), _find_command_name(arguments))
+    return command is not None and any(parameter.name == "source_cluster" for parameter in command.params)
 
 
 def _install_event_printer(output: Output) -> None:
@@ -235,6 +245,7 @@ def run(arguments: Sequence[str] | None = None) -> int:
 
     Usage errors and QuiesceErrors are printed as messages. Any other exception propagates with its traceback.
     """
+    words = sys.argv[1:] if arguments is None else arguments
     output = Output()
     _install_event_printer(output)
     for shell in COMPLETION_CLASSES:
@@ -246,7 +257,7 @@ def run(arguments: Sequence[str] | None = None) -> int:
         from quiesce_cli.terminal.habits import add_habit_hint
 
         # If the user typed a command or option that is familiar from another tool, suggest the Quiesce equivalent.
-        failure = add_habit_hint(error, sys.argv[1:] if arguments is None else arguments)
+        failure = add_habit_hint(error, words)
         if output.json:
             output.print_json_error("USAGE", failure.format_message(), failure.exit_code)
         else:
@@ -260,11 +271,14 @@ def run(arguments: Sequence[str] | None = None) -> int:
         return EXIT_INTERRUPTED
     except Exception as error:
         # Imported here, because the import takes 60 ms, and `quiesce --help` and tab completion must be fast.
-        from quiesce.errors import QuiesceError
+        from quiesce.errors import QuiesceError, SeveralClusters
 
         if not isinstance(error, QuiesceError):
             raise
-        output.print_error(error)
+        if isinstance(error, SeveralClusters) and _accepts_source_cluster(words):
+            output.print_error(error.with_fields(clusters=format_cluster_choices(error.fields["clusters"], words)))
+        else:
+            output.print_error(error)
         return error.exit_code
     # Commands return either an exit code, or None for success.
     return outcome if isinstance(outcome, int) else 0

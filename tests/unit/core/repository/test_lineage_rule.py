@@ -1,5 +1,7 @@
 """Markers of earlier versions, invalid markers and copies. tests/robustness/backup_histories covers the rest."""
 
+import re
+import shlex
 from pathlib import Path
 from typing import Any
 
@@ -163,6 +165,17 @@ def test_restore_refuses_a_cluster_whose_original_may_have_been_idle(repository:
     add_restored_cluster(repository, 100, 10_000)
     check_restore_is_refused(repository)
     assert choose(repository, EARLY) == "old"
+
+
+@pytest.mark.parametrize("selection", [[], ["--source-cluster", "shop"], ["--source-cluster=shop"]])
+def test_refusal_prints_the_command_for_each_cluster(
+    repository: Repository, tmp_path: Path, capsys: pytest.CaptureFixture[str], selection: list[str]
+) -> None:
+    add_restored_cluster(repository, 100)
+    command = ["restore", "--at", "end", "--repository", repository.location, "--data", str(tmp_path / "my data")]
+    assert run([*command, *selection]) == SeveralClusters.exit_code
+    offered = map(shlex.split, re.findall(r"`quiesce ([^`]+)`", capsys.readouterr().err))
+    assert list(offered) == [[*command, "--source-cluster", cluster_id] for cluster_id in ("old", "new")]
 
 
 @pytest.mark.parametrize(("second", "fields"), [(200, {}), (100, {"unrelated_clusters": ["old"]})])
