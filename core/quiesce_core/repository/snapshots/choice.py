@@ -111,6 +111,8 @@ class ChosenPoint:
     point: ResolvedTarget | None
     # Another repository with data that this one lacks. Not set if the request names an exact point and no repository.
     newer_copy: NewerCopy | None = None
+    # Whether the request could also mean `newer_copy`, because neither its repository nor its policy rules that out.
+    could_mean_newer_copy: bool = False
 
 
 def choose_point(repositories: Mapping[str, RepositorySource], request: PointRequest) -> ChosenPoint:
@@ -139,7 +141,10 @@ def choose_point(repositories: Mapping[str, RepositorySource], request: PointReq
     if len(copies) == 1 or (is_exact and len(candidates) == len(copies)):
         return chosen
     with_descendants = not is_cluster_selected_by_id([chosen.snapshot], request.source_cluster)
-    return replace(chosen, newer_copy=find_newer_copy(copy, copies, chosen.snapshot, with_descendants=with_descendants))
+    if newer := find_newer_copy(copy, candidates, chosen.snapshot, with_descendants=with_descendants):
+        return replace(chosen, newer_copy=newer, could_mean_newer_copy=True)
+    others = [other for other in copies if other not in candidates]
+    return replace(chosen, newer_copy=find_newer_copy(copy, others, chosen.snapshot, with_descendants=with_descendants))
 
 
 def choose_point_in(repository: Repository, request: PointRequest) -> ChosenPoint:

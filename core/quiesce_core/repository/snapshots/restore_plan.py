@@ -275,7 +275,7 @@ def _find_later_changes(chosen: ChosenPoint, wanted: PointRequest) -> bool:
     if not snapshot.complete:
         return False
     is_latest = wanted.name == LATEST
-    if is_latest and chosen.newer_copy is not None and not (wanted.repository or wanted.policy):
+    if is_latest and chosen.newer_copy is not None and chosen.could_mean_newer_copy:
         raise LaterChangesExist(time=format_time(chosen.newer_copy.end_ms), snapshot_id=snapshot.snapshot_id)
     try:
         end = resolve_target(

@@ -94,6 +94,15 @@ def test_copy_that_reaches_furthest_is_used_for_every_point(
         assert choose(repositories, name, target)[0] == expected
 
 
+def test_latest_of_a_policy_is_refused_if_its_other_repository_has_later_changes(repositories: Repositories) -> None:
+    back_up(repositories["default"], 1, 30, policy="nightly")
+    back_up(repositories["offsite"], 20, 20, policy="nightly")
+    back_up(repositories["offsite"], 15, 15, policy="weekly")
+    with pytest.raises(errors.LaterChangesExist):
+        plan(repositories, policy="nightly")
+    assert plan(repositories, policy="weekly").to_message().newer_repository == "default"
+
+
 def test_named_copy_says_that_it_lags(moved: Repositories) -> None:
     message = plan(moved, repository="default", at=END).to_message()
     assert (message.point.position.index, message.newer_repository) == (10, "offsite")
