@@ -49,6 +49,13 @@ class LatestLosesWrites(NotApplied, status=Status.FAILED_PRECONDITION):
         "find it with `quiesce history --database {database:shell}`."
     )
 
+    def _choose_template(self) -> str:
+        # Between a promotion and the next snapshot, only an undo can keep the later writes.
+        if self.fields.get("later") == "":
+            recovery = "To recover {state}, run `quiesce recover {later} {options}`"
+            return self.template.replace(recovery, "To revert {state}, run `quiesce undo {statement}`")
+        return self.template
+
 
 class RecordsConflict(NotApplied, status=Status.ABORTED):
     """The records to recover conflict with the current data."""

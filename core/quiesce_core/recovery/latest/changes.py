@@ -19,7 +19,7 @@ from quiesce_core.snapshot.lineage import Lineage
 
 
 class LaterChanges:
-    """The changes that can be replayed on a snapshot of this cluster or of an ancestor.
+    """The changes that lead from a snapshot of this cluster, or of an ancestor, to the live data.
 
     The attributes are valid after `read`.
 
@@ -34,7 +34,10 @@ class LaterChanges:
         self._snapshot = point.snapshot
         self._start = point.position
         self._archive = Archive(point.repository, point.snapshot.timeline_id)
+        self._cluster_id = lineage.cluster_id
         self._ancestor = next((one for one in lineage.ancestors if one.cluster_id == point.snapshot.cluster_id), None)
+        # Set if this cluster was promoted in place of the snapshot's cluster, whose history its change log continues.
+        self._takeover = self._ancestor.takeover if self._ancestor and self._ancestor is lineage.ancestors[0] else None
         self.archived_until = point.position
         self.reaches_present = False
         self.is_complete = False
@@ -51,8 +54,12 @@ class LaterChanges:
             await asyncio.to_thread(self._read_archive, visit, with_bodies=with_bodies)
         except ArchiveGap, ChangesDoNotFit:
             return  # no later change can be replayed on this snapshot
-        if self._ancestor is None:
+        if self._ancestor is None or self._takeover is not None:
             await self._read_change_log(visit)
+
+    def can_replay(self, position: ChangePosition) -> bool:
+        """Return whether a recovery can reach a change once it is archived. It cannot replay across a promotion."""
+        return self._takeover is None or position <= self.archived_until
 
     def _read_archive(self, visit: Callable[[Change], None], *, with_bodies: bool) -> None:
         archive = self._archive
@@ -87,20 +94,23 @@ class LaterChanges:
 
     async def _read_change_log(self, visit: Callable[[Change], None]) -> None:
         status = (await self._client.admin.get_change_log()).status
-        if not status.enabled or ChangePosition.from_message(status.enabled_at) > self._start:
+        enabled_at = ChangePosition.from_message(status.enabled_at)
+        if not status.enabled or (self._takeover is None and enabled_at > self._start):
             return
+        read_until = self.archived_until if self._takeover is None else enabled_at
         # The log may have been trimmed beyond the end of a copy that lags, or of a repository without an archive.
-        after = max(self.archived_until, ChangePosition.from_message(status.complete_after))
+        after = max(read_until, ChangePosition.from_message(status.complete_after))
         last = ChangePosition.from_message(status.last)
         if after < last:
-            token = WatchToken(self._snapshot.cluster_id, after)
+            token = WatchToken(self._cluster_id, after)
             async with contextlib.aclosing(self._client.admin.watch_all(token)) as responses:
                 async for response in responses:
                     await asyncio.to_thread(_visit_all, response.changes, visit)
                     if WatchToken.from_message(response.token).position >= last:
                         break
         self.reaches_present = True
-        self.is_complete = after == self.archived_until
+        reaches_takeover = self._takeover is None or self.archived_until == self._takeover.position
+        self.is_complete = after == read_until and reaches_takeover
 
 
 def _visit_all(changes: Iterable[Change], visit: Callable[[Change], None]) -> None:

@@ -104,6 +104,10 @@ class LatestGuard:
         if suspect is None:
             state = "the last archived state"
             later = [snapshot_id, "--at", str(archived_until), *repository]
+        elif not self._changes.can_replay(suspect.position):
+            # The error suggests an undo instead.
+            state = f"statement {statement} of {format_time(suspect.time_ms)}"
+            later = []
         else:
             state = f"the state before statement {statement} of {format_time(suspect.time_ms)}"
             later = ["--before", str(statement)]

@@ -13,6 +13,7 @@ from quiesce_core.recovery.part import recover_part
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.coverage import summarize_full_groups
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
+from quiesce_core.snapshot.lineage import Lineage
 from tests.support.core.archived_site import ArchivedSite, site
 from tests.support.core.site import ADA, BOB, CY, NAME, recover_whole
 
@@ -154,6 +155,18 @@ def test_deletion_in_a_gap_suggests_the_last_archived_state(site: ArchivedSite, 
     assert (snapshot_id, option) == (latest.snapshot.snapshot_id, "--at")
     point = RecoveryPoint(site.repository, latest.snapshot, until=ChangePosition.parse(position))
     assert recover(site, point, **ITEMS).records == 3
+
+
+def test_promoted_standby_without_a_snapshot(site: ArchivedSite, latest: RecoveryPoint) -> None:
+    site.sql("INSERT INTO Item SET price = 9", f"UPDATE {CY} SET age = 1")
+    deletion = site.run(f"DELETE VERTEX {CY}")
+    site.fail_over()
+    lineage = Lineage("c1", "c1").derive_descendant("c2", 0)
+    site.cluster.lineage = lineage.advance_ancestor(site.replica.state.store.state.replication)
+    drop = format_statement_id(site.run("DROP CLASS Item"))
+    assert f"`quiesce undo {drop}`" in refuse(site, latest, **ITEMS).message()
+    commands = list_commands(refuse(site, latest, selection={"classes": ["Person"]}))
+    assert commands[0][:2] == ["--before", format_statement_id(deletion)]
 
 
 def test_damaged_archive_is_no_proof(site: ArchivedSite, latest: RecoveryPoint) -> None:
