@@ -847,6 +847,20 @@ self.store.commit(self.pending.drain_to_batch(), state)
         changes={"_decode_key_owners(schema, change)": "{}"},
     ),
     Mutant(
+        "schema-change-hides-key-owners",
+        breaks="a DICTIONARY key that lost its owner in a DROP CLASS has an owner after a restore",
+        kill="pytest tests/integration/core/repository/test_key_owners.py -k dropped",
+        where="quiesce_node.state.databases:_update_existing_indexes",
+        changes={"logs_moved_keys(working.state.level)": "False"},
+    ),
+    Mutant(
+        "latest-ignores-unarchived-writes",
+        breaks="`recover latest` loses the writes that the archive does not have yet",
+        kill="pytest tests/integration/core/recovery/test_latest.py -k later_inserts",
+        where="quiesce_core.recovery.latest.changes:LaterChanges._read_change_log",
+        changes={"after < last": "False"},
+    ),
+    Mutant(
         "standby-passes-a-gap",
         breaks="a standby silently lacks writes",
         kill="pytest tests/integration/nodes/state/test_standby.py -k gap_stops",
