@@ -44,15 +44,16 @@ class LatestLosesWrites(NotApplied, status=Status.FAILED_PRECONDITION):
 
     template = (
         "`latest` means snapshot {snapshot_id} of {time}, and recovering from it would lose later writes: {detail}. "
-        "Nothing was changed. To recover {state}, run `quiesce recover {later} {options}`. To recover the snapshot "
-        "without the later writes, run `quiesce recover {snapshot} {options}`. If another statement was the mistake, "
-        "find it with `quiesce history --database {database:shell}`."
+        "Nothing was changed. To recover {state}, run `quiesce recover {later} --database {database:shell}{options}`. "
+        "To recover the snapshot without the later writes, run "
+        "`quiesce recover {snapshot} --database {database:shell}{options}`. If another statement was the mistake, find "
+        "it with `quiesce history --database {database:shell}`."
     )
 
     def _choose_template(self) -> str:
         # Between a promotion and the next snapshot, only an undo can keep the later writes.
         if self.fields.get("later") == "":
-            recovery = "To recover {state}, run `quiesce recover {later} {options}`"
+            recovery = "To recover {state}, run `quiesce recover {later} --database {database:shell}{options}`"
             return self.template.replace(recovery, "To revert {state}, run `quiesce undo {statement}`")
         return self.template
 

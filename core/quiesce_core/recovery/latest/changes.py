@@ -48,8 +48,6 @@ class LaterChanges:
         Raises:
             DamagedObject: the change file after `archived_until` is damaged.
         """
-        if not self._snapshot.complete:
-            return
         try:
             await asyncio.to_thread(self._read_archive, visit, with_bodies=with_bodies)
         except ArchiveGap, ChangesDoNotFit:

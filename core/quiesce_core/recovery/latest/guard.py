@@ -103,7 +103,9 @@ class LatestGuard:
         statement = None if suspect is None else format_statement_id(suspect.statement_id)
         if suspect is None:
             state = "the last archived state"
-            later = [snapshot_id, "--at", str(archived_until), *repository]
+            # A policy's snapshot may contain only some databases, and then cannot be the base of a point in time.
+            base = [snapshot_id] if self._snapshot.complete else []
+            later = [*base, "--at", str(archived_until), *repository]
         elif not self._changes.can_replay(suspect.position):
             # The error suggests an undo instead.
             state = f"statement {statement} of {format_time(suspect.time_ms)}"
@@ -134,9 +136,9 @@ def _describe_record(rid: RID, fate: str) -> str:
 
 
 def _format_options(request: RecoverRequest) -> str:
-    """Return the options of `quiesce recover` that select what the request recovers, and how."""
+    """Return the options of `quiesce recover` that follow `--database`, each preceded by a space."""
     selection = request.selection
-    words = ["--database", request.database]
+    words: list[str] = []
     for name in selection.classes:
         words += ["--class", name]
     if selection.where:
@@ -151,5 +153,5 @@ def _format_options(request: RecoverRequest) -> str:
         words.append("--allow-steps")
     if request.replace:
         words.append("--replace")
-    text = shlex.join(words)
-    return text if len(text.encode()) <= _MAX_OPTIONS_BYTES else "YOUR_OTHER_OPTIONS"
+    text = "".join(f" {shlex.quote(word)}" for word in words)
+    return text if len(text.encode()) <= _MAX_OPTIONS_BYTES else " YOUR_OTHER_OPTIONS"
