@@ -131,6 +131,8 @@ ASSERTION_S = 1_800
 ASSERTION_MEMORY_BYTES = 2_048 * MEBIBYTE
 # Retention keeps a snapshot that has not been copied yet until it is this many days old.
 COPY_WAIT_DAYS = 7
+# Retention keeps a snapshot with a label for at least this many days, unless its request sets `keep_for`.
+LABEL_KEEP_DAYS = 14
 # The percentage of its records that a database may lose without an alarm, unless the policy sets `max_loss_percent`.
 DEFAULT_MAX_LOSS_PERCENT = 50
 # A snapshot's record counts are compared with the previous snapshot, and with the snapshots of this many days before.

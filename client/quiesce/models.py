@@ -191,6 +191,8 @@ class BackupReport(Model[backup_job_pb2.BackupReport], message=backup_job_pb2.Ba
         requested_by: ``str``. As in SnapshotSummary.
         is_requested_by_account: ``bool``. Whether the job's `user` names a user account rather than a daemon. If so,
             the job leaves the queue when that account can no longer take backups. Omitted from responses.
+        label_ambiguous: ``bool``. The label was used before, so it names no snapshot any more. Refer to this snapshot
+            by the job's `snapshot_id`. The value is final when the job has succeeded.
     """
 
     request: CreateBackupRequest | None
@@ -214,6 +216,7 @@ class BackupReport(Model[backup_job_pb2.BackupReport], message=backup_job_pb2.Ba
     requested: datetime | None
     requested_by: str
     is_requested_by_account: bool
+    label_ambiguous: bool
 
 
 class ChangeLogStatus(Model[changes_pb2.ChangeLogStatus], message=changes_pb2.ChangeLogStatus):
@@ -332,10 +335,14 @@ class CreateBackupRequest(Model[backup_job_pb2.CreateBackupRequest], message=bac
     Attributes:
         policy: ``str``. The policy whose repository, databases, copies and retention apply to the snapshot. The request
             must not specify another repository or other databases. The snapshot never displaces one that the schedule
-            has taken. Without a policy, the snapshot is kept until it is deleted, and is not copied.
-        label: ``str``. Up to 100 printable characters that requests accept instead of the snapshot id, such as `before-
-            migration`. It must not look like an id, a time, a log position, a snapshot file, `latest` or `end`. A label
-            does not protect the snapshot from retention: use Snapshots.Pin for that.
+            has taken. Without a policy, the snapshot is not copied, and is kept until it is deleted or `keep_for` ends.
+        label: ``str``. Up to 100 printable characters that requests accept instead of the snapshot id, such as
+            `before-v1.4.2`. It must not look like an id, a time, a log position, a snapshot file, `latest` or `end`.
+            Use each label only once. A repeated label does not stop the backup, but is ambiguous for good: see
+            `BackupReport.label_ambiguous`.
+        keep_for: ``timedelta``. With a policy, retention keeps the snapshot for at least this long. If 0, that is 14
+            days for a snapshot with a label. Without a policy, the snapshot is deleted after this time, unless it is
+            pinned or the cluster's last one.
         fail_if_busy: ``bool``. If another backup is running or queued, fail with BACKUP_RUNNING instead of waiting for
             it.
         repository: ``str``. A repository name from the coordinator's `repositories` setting, such as `default`. Paths
@@ -365,6 +372,7 @@ class CreateBackupRequest(Model[backup_job_pb2.CreateBackupRequest], message=bac
 
     policy: str
     label: str
+    keep_for: timedelta
     fail_if_busy: bool
     repository: str
     databases: list[str]

@@ -80,6 +80,7 @@ from quiesce_coordinator.standby.reporting import StandbyReporter, StandbyWatche
 from quiesce_coordinator.standby.supervisor import StandbySupervisor
 from quiesce_coordinator.standby.switchover import STANDBY_SERVICE, StandbyService
 from quiesce_coordinator.upkeep.copier import Copier
+from quiesce_coordinator.upkeep.expiry import Expirer
 from quiesce_coordinator.upkeep.lock_renewer import LockRenewer
 from quiesce_coordinator.upkeep.pruner import Pruner
 from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkQueue
@@ -286,6 +287,8 @@ class RunningCoordinator:
             config.garbage_grace_ms,
             self._leadership.check_is_leader,
         )
+        self._expirer = Expirer(context, self._pruner, self._leadership.check_is_leader)
+        tamper_watch.listeners.append(self._expirer.observe)
         self._lock_renewer = LockRenewer(context, self._queue, self._checks)
         self._plan_temp_file_removal = partial(plan_temp_file_removal, context)
         self._copier = Copier(context, throttle, self._checks)
@@ -422,6 +425,7 @@ class RunningCoordinator:
             self._archive,
             self._copier,
             self._pruner,
+            self._expirer,
             self._checks,
             self._lock_renewer,
             self._standby,

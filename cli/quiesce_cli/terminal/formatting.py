@@ -117,6 +117,11 @@ def format_job_problems(job: Job) -> str:
     return "; ".join(parts)
 
 
+def format_job_label(job: Job) -> str:
+    """Return the label of a backup, and whether it is ambiguous."""
+    return job.backup.request.label + (" (ambiguous)" if job.backup.label_ambiguous else "")
+
+
 def format_job_duration(job: Job) -> str:
     """Return how long a job took, or a dash while it runs."""
     return format_duration((job.ended_ms - job.started_ms) / 1000) if job.ended_ms else "-"
@@ -133,7 +138,7 @@ def format_job(job: Job) -> str:
         "Waiting for": job.progress.waiting_for,
         "Policy": job.policy,
         "Requested by": backup.requested_by,
-        "Label": backup.request.label,
+        "Label": format_job_label(job),
         "Rate limit": f"{format_size(backup.request.rate_limit)} per second" if backup.request.rate_limit else "",
         "Node": backup.node_id,
         "Drained": format_drain_decision(backup.drained, backup.drain_reason) if backup.drain_reason else "",

@@ -140,6 +140,7 @@ def _describe_job(job: Job) -> dict[str, Any]:
         "policy": job.policy,
         "requested_by": job.backup.requested_by,
         "label": job.backup.request.label,
+        "label_ambiguous": job.backup.label_ambiguous,
         "waiting_for": job.progress.waiting_for,
         "started_ms": job.started_ms,
         "ended_ms": job.ended_ms,

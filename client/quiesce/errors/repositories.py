@@ -19,8 +19,8 @@ class AmbiguousId(QuiesceError, status=Status.INVALID_ARGUMENT):
 
 class AmbiguousLabel(QuiesceError, status=Status.INVALID_ARGUMENT):
     template = (
-        "The label `{label}` is ambiguous, because {count} snapshots have it: {matches}. Specify the id of the "
-        "snapshot that you mean."
+        "The label `{label}` is ambiguous, because at least {count} snapshots have had it: {matches}. Specify the "
+        "id of the snapshot that you mean."
     )
 
 
@@ -29,7 +29,7 @@ class LabelUncertain(DamagedObject):
 
     template = (
         "Cannot determine which snapshot has the label `{label}`, because manifest {object} in repository "
-        "{repository} is damaged: {detail}. Specify a snapshot id instead. Readable snapshots with this label: "
+        "{repository} is damaged: {detail}. Specify a snapshot id instead. Known snapshots with this label: "
         "{matches}."
     )
 

@@ -120,6 +120,7 @@ class BackupReport(_message.Message):
     REQUESTED_MS_FIELD_NUMBER: _builtins.int
     REQUESTED_BY_FIELD_NUMBER: _builtins.int
     IS_REQUESTED_BY_ACCOUNT_FIELD_NUMBER: _builtins.int
+    LABEL_AMBIGUOUS_FIELD_NUMBER: _builtins.int
     trigger: Global___Trigger.ValueType
     node_id: _builtins.int
     """The replica being backed up, or 0 if none has been chosen yet."""
@@ -158,6 +159,10 @@ class BackupReport(_message.Message):
     is_requested_by_account: _builtins.bool
     """Whether the job's `user` names a user account rather than a daemon. If so, the job leaves the queue when that
     account can no longer take backups. Omitted from responses.
+    """
+    label_ambiguous: _builtins.bool
+    """The label was used before, so it names no snapshot any more. Refer to this snapshot by the job's `snapshot_id`.
+    The value is final when the job has succeeded.
     """
     @_builtins.property
     def request(self) -> Global___CreateBackupRequest:
@@ -199,10 +204,11 @@ class BackupReport(_message.Message):
         requested_ms: _builtins.int = ...,
         requested_by: _builtins.str = ...,
         is_requested_by_account: _builtins.bool = ...,
+        label_ambiguous: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["confirmed_nodes", b"confirmed_nodes", "data_bytes", b"data_bytes", "diverged_nodes", b"diverged_nodes", "drain_reason", b"drain_reason", "drained", b"drained", "epoch", b"epoch", "failed_attempts", b"failed_attempts", "failed_nodes", b"failed_nodes", "fallback_reason", b"fallback_reason", "is_requested_by_account", b"is_requested_by_account", "node_id", b"node_id", "publication", b"publication", "replicas", b"replicas", "request", b"request", "requested_by", b"requested_by", "requested_ms", b"requested_ms", "reread_reason", b"reread_reason", "retention", b"retention", "step_description", b"step_description", "trigger", b"trigger", "uploaded_bytes", b"uploaded_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["confirmed_nodes", b"confirmed_nodes", "data_bytes", b"data_bytes", "diverged_nodes", b"diverged_nodes", "drain_reason", b"drain_reason", "drained", b"drained", "epoch", b"epoch", "failed_attempts", b"failed_attempts", "failed_nodes", b"failed_nodes", "fallback_reason", b"fallback_reason", "is_requested_by_account", b"is_requested_by_account", "label_ambiguous", b"label_ambiguous", "node_id", b"node_id", "publication", b"publication", "replicas", b"replicas", "request", b"request", "requested_by", b"requested_by", "requested_ms", b"requested_ms", "reread_reason", b"reread_reason", "retention", b"retention", "step_description", b"step_description", "trigger", b"trigger", "uploaded_bytes", b"uploaded_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -216,6 +222,7 @@ class CreateBackupRequest(_message.Message):
 
     POLICY_FIELD_NUMBER: _builtins.int
     LABEL_FIELD_NUMBER: _builtins.int
+    KEEP_FOR_MS_FIELD_NUMBER: _builtins.int
     FAIL_IF_BUSY_FIELD_NUMBER: _builtins.int
     REPOSITORY_FIELD_NUMBER: _builtins.int
     DATABASES_FIELD_NUMBER: _builtins.int
@@ -232,12 +239,16 @@ class CreateBackupRequest(_message.Message):
     """The policy whose repository, databases, copies and retention apply to the snapshot. The request must not specify
     another repository or other databases. The snapshot never displaces one that the schedule has taken.
 
-    Without a policy, the snapshot is kept until it is deleted, and is not copied.
+    Without a policy, the snapshot is not copied, and is kept until it is deleted or `keep_for_ms` ends.
     """
     label: _builtins.str
-    """Up to 100 printable characters that requests accept instead of the snapshot id, such as `before-migration`. It must
-    not look like an id, a time, a log position, a snapshot file, `latest` or `end`. A label does not protect the
-    snapshot from retention: use Snapshots.Pin for that.
+    """Up to 100 printable characters that requests accept instead of the snapshot id, such as `before-v1.4.2`. It must
+    not look like an id, a time, a log position, a snapshot file, `latest` or `end`. Use each label only once. A
+    repeated label does not stop the backup, but is ambiguous for good: see `BackupReport.label_ambiguous`.
+    """
+    keep_for_ms: _builtins.int
+    """With a policy, retention keeps the snapshot for at least this long. If 0, that is 14 days for a snapshot with a
+    label. Without a policy, the snapshot is deleted after this time, unless it is pinned or the cluster's last one.
     """
     fail_if_busy: _builtins.bool
     """If another backup is running or queued, fail with BACKUP_RUNNING instead of waiting for it."""
@@ -284,6 +295,7 @@ class CreateBackupRequest(_message.Message):
         *,
         policy: _builtins.str = ...,
         label: _builtins.str = ...,
+        keep_for_ms: _builtins.int = ...,
         fail_if_busy: _builtins.bool = ...,
         repository: _builtins.str = ...,
         databases: _abc.Iterable[_builtins.str] | None = ...,
@@ -299,7 +311,7 @@ class CreateBackupRequest(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "create_repository", b"create_repository", "databases", b"databases", "drain", b"drain", "fail_if_busy", b"fail_if_busy", "full", b"full", "label", b"label", "lease_ms", b"lease_ms", "node_id", b"node_id", "policy", b"policy", "rate_limit", b"rate_limit", "replaces_original", b"replaces_original", "repository", b"repository", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "create_repository", b"create_repository", "databases", b"databases", "drain", b"drain", "fail_if_busy", b"fail_if_busy", "full", b"full", "keep_for_ms", b"keep_for_ms", "label", b"label", "lease_ms", b"lease_ms", "node_id", b"node_id", "policy", b"policy", "rate_limit", b"rate_limit", "replaces_original", b"replaces_original", "repository", b"repository", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

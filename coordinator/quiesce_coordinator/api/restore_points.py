@@ -5,7 +5,8 @@ to write it into the next change file. If another archiver has written that file
 checked again. So two calls cannot both get a name, even if two coordinators believe that they lead.
 
 The cost of a call must not grow with the data, so it uses the window that `RepositoryMonitor` keeps in memory. It only
-lists the snapshots and the newest group of change files, to notice what has changed there since the monitor's check.
+lists the snapshots and the newest group of change files, to notice what has changed there since the monitor's check,
+and the earlier uses of the name.
 """
 # gRPC determines the names and arguments of the handlers.
 # ruff: noqa: N802, ARG002
@@ -14,7 +15,7 @@ import asyncio
 import contextlib
 import contextvars
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import NamedTuple
@@ -66,11 +67,13 @@ from quiesce_core.repository.archive.archive_format import (
     list_group_numbers,
 )
 from quiesce_core.repository.archive.window import Timeline, get_snapshot_position
+from quiesce_core.repository.snapshots.name_uses import NameUse, list_name_uses
 from quiesce_core.repository.snapshots.names import check_name, list_restore_points
 from quiesce_core.repository.storage.gateway import limit_retries
 from quiesce_core.server.admission import paginate
 from quiesce_core.server.calls import Context, get_caller_timeout_s
 from quiesce_core.server.system_cache import RECENT_READ_S, share_validation
+from quiesce_core.snapshot.lineage import is_timeline_of
 from quiesce_core.snapshot.manifest import Manifest
 
 RESTORE_POINTS_SERVICE = restore_points_pb2.DESCRIPTOR.services_by_name["RestorePoints"].full_name
@@ -127,6 +130,8 @@ class _Window:
     history: Sequence[Timeline]
     # The snapshots of these timelines. Partial snapshots are included, because their labels are names in use too.
     manifests: Sequence[Manifest]
+    # The recorded uses of each name that a call was waiting for.
+    name_uses: Mapping[str, Sequence[NameUse]]
     # When the listing of the repository began, on the monotonic clock.
     listed_s: float
 
@@ -157,6 +162,8 @@ class RestorePointsService(restore_points_pb2_grpc.RestorePointsServicer):
         self._log_end = _SharedRead(self._fetch_log_end)
         self._window_reads: dict[_ArchiveAddress, _SharedRead[_Window | None]] = {}
         self._last_window: _Window | None = None
+        # The name of each running call of `Create`.
+        self._requested_names: list[str] = []
         # Why the last attempt to list the repository failed, or an empty string.
         self._listing_error = ""
 
@@ -169,12 +176,15 @@ class RestorePointsService(restore_points_pb2_grpc.RestorePointsServicer):
         point = ArchivedRestorePoint(
             request.name, log_end.position, log_end.time_ms, get_caller_name(), request.request_id
         )
+        self._requested_names.append(point.name)
         try:
             async with self._limit_to_deadline(log_end.archive, point.position):
                 created = await self._archive_point(log_end, point)
         except NotArchivedInTime as timeout:
             # The archiver keeps trying to write a name that this call, or an earlier attempt, has passed to it.
             raise RestorePointUncertain(**timeout.fields, name=point.name, request_id=point.request_id) from None
+        finally:
+            self._requested_names.remove(point.name)
         return _add_retention(created, log_end)
 
     async def Wait(self, request: WaitForArchiveRequest, context: Context) -> RestorePoint:
@@ -208,7 +218,7 @@ class RestorePointsService(restore_points_pb2_grpc.RestorePointsServicer):
             return
         for location in self._context.repositories.configured.values():
             for timeline in self._monitor.get_history(location):
-                for point in timeline.list_restore_points():
+                for point in timeline.list_archived_points():
                     if point.name == label:
                         raise _build_name_error(point)
 
@@ -289,7 +299,7 @@ class RestorePointsService(restore_points_pb2_grpc.RestorePointsServicer):
                 return created
 
             if window.timeline.find_base(min(point.position, window.timeline.coverage.spans[-1].until)) is not None:
-                _check_not_a_label(point.name, window, filter(is_unfinished, backups))
+                _check_never_used(point.name, window, filter(is_unfinished, backups))
                 self._check_limits(window, point)
                 archiver.request_restore_point(point)
             elif archiver.has_reached(point.position):
@@ -323,10 +333,11 @@ class RestorePointsService(restore_points_pb2_grpc.RestorePointsServicer):
             return None
         listed_s = time.monotonic()
         repository = self._context.repositories.get(archive.location)
+        list_repository = partial(_list_repository, archive.timeline_id, archiver.last_number, {*self._requested_names})
         try:
             # The callers share this read, and their error must name the cause of an outage.
             with limit_retries(get_caller_timeout_s()):
-                listing = await repository.run(partial(_list_repository, archive.timeline_id, archiver.last_number))
+                listing = await repository.run(list_repository)
         except (RepositoryUnusable, RepositoryBusy) as error:
             self._listing_error = error.message()
             return None
@@ -344,22 +355,24 @@ class RestorePointsService(restore_points_pb2_grpc.RestorePointsServicer):
             manifest for manifest in manifests if manifest.complete and manifest.timeline_id == archive.timeline_id
         ]
         history[0] = replace(history[0], snapshots=sorted(snapshots, key=get_snapshot_position))
-        self._last_window = _Window(archiver, archiver.last_number, history, manifests, listed_s)
+        self._last_window = _Window(archiver, archiver.last_number, history, manifests, listing.name_uses, listed_s)
         return self._last_window
 
 
 class _Listing(NamedTuple):
-    """The readable manifests of a repository, and the files that are missing from the newest group of its archive."""
+    """The readable manifests, the uses of some names, and the files missing from the newest group of the archive."""
 
     manifests: list[Manifest]
+    name_uses: dict[str, list[NameUse]]
     missing_numbers: set[int]
 
 
-def _list_repository(timeline_id: str, last_number: int, repository: Repository) -> _Listing:
+def _list_repository(timeline_id: str, last_number: int, names: Iterable[str], repository: Repository) -> _Listing:
     group = get_group(last_number)
     expected_numbers = set(range(list_group_numbers(group).start, last_number + 1))
     missing_numbers = expected_numbers - Archive(repository, timeline_id).list_files(group).keys()
-    return _Listing(repository.list_snapshots(on_damage=lambda _: None), missing_numbers)
+    manifests = repository.list_snapshots(on_damage=lambda _: None)
+    return _Listing(manifests, {name: list_name_uses(repository, name) for name in names}, missing_numbers)
 
 
 def _is_up_to_date(history: Sequence[Timeline], archiver: RunningArchiver, listing: _Listing) -> bool:
@@ -394,11 +407,19 @@ def _find_created_point(window: _Window, point: ArchivedRestorePoint) -> Restore
     return None
 
 
-def _check_not_a_label(name: str, window: _Window, unfinished_backups: Iterable[Job]) -> None:
-    """Raise NameInUse if a restore point with this name would hide a label."""
+def _check_never_used(name: str, window: _Window, unfinished_backups: Iterable[Job]) -> None:
+    """Raise NameInUse if a restore point with this name would hide a label, or give an old name a new meaning."""
+    for timeline in window.history:
+        for point in timeline.list_archived_points():
+            if point.name == name:
+                raise _build_name_error(point)
     for manifest in window.manifests:
         if manifest.label == name:
             raise NameInUse(name=name, owner=f"snapshot {manifest.snapshot_id}, as its label")
+    for use in window.name_uses[name]:
+        if not use.cluster_id or any(is_timeline_of(timeline.id, use.cluster_id) for timeline in window.history):
+            owner = "an earlier restore point" if use.is_restore_point else f"snapshot {use.id}, as its label"
+            raise NameInUse(name=name, owner=owner)
     for job in unfinished_backups:
         if job.backup.request.label == name:
             raise NameInUse(name=name, owner=f"the unfinished backup {job.id}, as its label")
@@ -407,7 +428,7 @@ def _check_not_a_label(name: str, window: _Window, unfinished_backups: Iterable[
 def _build_name_error(point: ArchivedRestorePoint) -> NameInUse:
     creator = f" by {point.user}" if point.user else ""
     owner = f"the restore point that was created at {format_time(point.time_ms)}{creator}"
-    return NameInUse(name=point.name, owner=f"{owner}, until it leaves the recovery window")
+    return NameInUse(name=point.name, owner=owner)
 
 
 def _build_unrestorable_error(log_end: _LogEnd, window: _Window, position: ChangePosition) -> PositionNotRestorable:

@@ -44,6 +44,7 @@ from quiesce_coordinator.jobs.restore import (
 from quiesce_coordinator.repositories.access import RepositoryHandle, require_snapshot_id
 from quiesce_coordinator.scheduling.policies import list_copy_routes
 from quiesce_coordinator.scheduling.store import PolicyStore
+from quiesce_coordinator.upkeep.expiry import explain_expiry
 from quiesce_coordinator.upkeep.pruner import Pruner
 from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkPostponed, WorkQueue
 from quiesce_coordinator.upkeep.repository_monitor import RepositoryMonitor
@@ -116,6 +117,7 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
     def __init__(
         self, context: UpkeepContext, queue: WorkQueue, pruner: Pruner, monitor: RepositoryMonitor, idle_s: float
     ) -> None:
+        self._context = context
         self._repositories = context.repositories
         self._policies = context.policies
         self._queue = queue
@@ -318,8 +320,8 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
     ) -> snapshots_pb2.SnapshotExplanation:
         """Explain why retention keeps or removes a snapshot.
 
-        Normally the snapshot's policy decides. If none of this cluster's policies manages the snapshot, it is always
-        kept, and the response lists its pins and the reason why it is unmanaged.
+        Normally the snapshot's policy decides. If neither a policy of this cluster nor a `keep_for` applies, it is
+        always kept, and the response lists its pins and the reason why it is unmanaged.
         """
         repository = self._repositories.get(request.repository)
         now_ms = self._clock()
@@ -346,6 +348,7 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
                         "its cluster was rolled back to an earlier state, so it can only be deleted manually"
                     )
         else:
+            decision = await explain_expiry(self._context, repository, manifest)
             fallback_reason = "no policy created it, so it can only be deleted manually"
 
         if decision is None:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from zoneinfo import ZoneInfo
 
 from quiesce.limits import CLOCK_SKEW_S, COPY_WAIT_DAYS
-from quiesce.text import DAY_MS
+from quiesce.text import DAY_MS, format_time
 from quiesce.v1.policies_pb2 import PolicySpec, RetentionRules
 from quiesce.v1.retention_pb2 import RetentionDecision
 
@@ -64,6 +64,8 @@ class RetentionCandidate:
     pending_copies: tuple[str, ...] = ()
     # Why the recovery window needs the snapshot, or empty if it does not.
     window_reason: str = ""
+    # Until when its label or its `keep_for` keeps it, or 0.
+    keep_until_ms: int = 0
 
     @classmethod
     def from_manifest(cls, manifest: Manifest) -> RetentionCandidate:
@@ -74,6 +76,7 @@ class RetentionCandidate:
             databases=None if manifest.complete else frozenset(database.name for database in manifest.databases),
             log_index=manifest.log_position.index,
             manual=manifest.manual_run,
+            keep_until_ms=manifest.keep_until_ms,
         )
 
     def contains_databases(self, databases: frozenset[str] | None) -> bool:
@@ -97,8 +100,8 @@ def plan_retention(
 
     A snapshot is kept if there is any reason to keep it. The reasons are collected in four steps:
 
-    1. Pins, damage and timestamps in the future. Damaged and future-dated snapshots skip the remaining steps, so that
-       they cannot displace a good snapshot.
+    1. Pins, labels, damage and timestamps in the future. Damaged and future-dated snapshots skip the remaining steps,
+       so that they cannot displace a good snapshot.
     2. The retention rules (such as "7 daily") and the guaranteed minimum, with the snapshots ordered by time.
     3. The same rules in Raft log order, so that a wrong clock cannot cause the most recent data to be deleted.
     4. The recovery window, which needs snapshots as starting points for point-in-time restores.
@@ -118,6 +121,8 @@ def plan_retention(
         snapshot_reasons = reasons[snapshot.snapshot_id]
         if (pin := pins.get(snapshot.snapshot_id)) is not None:
             snapshot_reasons.append(f"pinned: {pin}")
+        if now_ms < snapshot.keep_until_ms:
+            snapshot_reasons.append(f"its label or --keep-for keeps it until {format_time(snapshot.keep_until_ms)}")
         if keeps_all(spec.retention):
             snapshot_reasons.append("the policy has no retention rules")
         if not snapshot.intact:

@@ -53,6 +53,7 @@ from quiesce_core.repository.removal import (
     read_pin_reasons,
     remove_snapshot,
 )
+from quiesce_core.repository.snapshots.name_uses import record_restore_points
 from quiesce_core.repository.storage.deletion import Deleter
 from quiesce_core.server.calls import get_caller_timeout_s
 from quiesce_core.server.system_cache import share_validation
@@ -224,10 +225,12 @@ def prune_change_files(repository: Repository, owner: SnapshotOwner, now_ms: int
     """Delete orphaned archives, and change files older than the recovery window. Return the number of files."""
     window = compute_window(repository)
     live_id = owner.timeline_id if owner.spec.continuous_ms else ""
+    cluster_ids = {owner.cluster_id, *owner.decisions.handed_over}
+    record_restore_points(window, cluster_ids)
     deleted = 0
     deleter = Deleter(repository.objects)
     with deleter.defer_failure():
-        deleted += delete_orphaned_archives(window, {owner.cluster_id, *owner.decisions.handed_over}, live_id, now_ms)
+        deleted += delete_orphaned_archives(window, cluster_ids, live_id, now_ms)
     if live_id:
         archive = window.get_timeline(live_id).archive
         start = ChangePosition(owner.find_window_starts(window)[live_id])
@@ -365,7 +368,7 @@ class Pruner:
         With `after_next_run`, return the decisions as they will be after the next scheduled backup.
         """
         policy = (await self._policies.find_policy(policy_name)).value
-        now_ms = await self._read_retention_clock_ms()
+        now_ms = await self.read_retention_clock_ms()
         upcoming = None
         if after_next_run and (next_ms := policy.compute_next_run_ms(RunKind.BACKUP, now_ms)):
             databases = frozenset(policy.spec.databases) or None
@@ -391,7 +394,7 @@ class Pruner:
             return RetentionDecision(
                 snapshot_id=manifest.snapshot_id, at_ms=manifest.log_position.time_ms, keep=True, reasons=[reason]
             )
-        decisions = await self._plan_repository(repository, policy, await self._read_retention_clock_ms())
+        decisions = await self._plan_repository(repository, policy, await self.read_retention_clock_ms())
         return next((decision for decision in decisions if decision.snapshot_id == manifest.snapshot_id), None)
 
     async def _plan_repository(
@@ -443,7 +446,7 @@ class Pruner:
         if original.location != copy.location:
             await copy.run_copy(original, partial(copy_pins, now_ms=self._clock()))
 
-    async def _read_retention_clock_ms(self) -> int:
+    async def read_retention_clock_ms(self) -> int:
         """Return the earlier of the cluster's and the local time, because a fast clock would expire all snapshots."""
         cluster_ms = await self._cluster_clock()
         local_ms = self._clock()
@@ -465,7 +468,7 @@ class Pruner:
         if policy.is_paused_since_restore:
             for name in policy.retention_repositories:
                 await self._context.trial_guard.refuse_reserved(name)
-        now_ms = await self._read_retention_clock_ms()
+        now_ms = await self.read_retention_clock_ms()
         result = ApplyRetentionResponse()
         pruned_names = []
         last_error: QuiesceError | None = None

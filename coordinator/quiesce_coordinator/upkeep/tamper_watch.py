@@ -250,7 +250,7 @@ class TamperWatch:
     def _select_kept_snapshots(
         self, snapshots: set[_SeenSnapshot], pinned_ids: set[str], specs: Mapping[str, PolicySpec], now_ms: int
     ) -> set[_SeenSnapshot]:
-        """Return the snapshots that a retention rule or a pin keeps, and all snapshots without a policy.
+        """Return the snapshots that a retention rule or a pin keeps, and those without a policy that have not expired.
 
         Retention has further reasons to keep a snapshot, such as a pending copy, or an ancestor that has not handed it
         over. Leaving them out ensures that nothing which retention deletes is reported.
@@ -263,7 +263,11 @@ class TamperWatch:
             candidates[snapshot.policy].append(candidate)
 
         pins = dict.fromkeys(pinned_ids, "")
-        expired = set[tuple[str, str]]()
+        expired = {
+            ("", candidate.snapshot_id)
+            for candidate in candidates[""]
+            if 0 < candidate.keep_until_ms <= now_ms and candidate.snapshot_id not in pinned_ids
+        }
         for policy, spec in specs.items():
             decisions = plan_retention(candidates[policy], spec, pins, now_ms)
             expired.update((policy, decision.snapshot_id) for decision in decisions if not decision.keep)

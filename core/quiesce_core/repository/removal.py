@@ -30,6 +30,7 @@ from quiesce_core.repository import markers
 from quiesce_core.repository.archive.window import RecoveryWindow, compute_window
 from quiesce_core.repository.markers import Baseline, Pin, PinnedLoss, StoredMarker
 from quiesce_core.repository.repository import Repository
+from quiesce_core.repository.snapshots.name_uses import NameUse, copy_name_uses, record_name_uses
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.gateway import ReadAbandoned
 from quiesce_core.snapshot.manifest import Manifest, is_snapshot_id
@@ -82,6 +83,7 @@ def remove_snapshot(
     intent_name = delete_intents.add_removable(snapshot_id, marker)
     try:
         existed = _check_removable(repository, snapshot_id, check, intent_name, now_ms)
+        _record_label(repository, snapshot_id)
         _delete_manifest(repository, marker)
         for drill in list(repository.objects.list_objects(f"{storage.DRILLS}/{snapshot_id}")):
             repository.objects.delete(drill.name)
@@ -92,6 +94,16 @@ def remove_snapshot(
     # This also clears the intents of processes that crashed while deleting this snapshot.
     delete_intents.remove_all(snapshot_id)
     return existed
+
+
+def _record_label(repository: Repository, snapshot_id: str) -> None:
+    """Make sure that a snapshot's label outlives it. The backup may have crashed before it wrote the record."""
+    try:
+        manifest = repository.read_manifest(snapshot_id)
+    except UnknownSnapshot, DamagedObject:
+        return
+    if manifest.label:
+        record_name_uses(repository, manifest.label, [NameUse.from_manifest(manifest)])
 
 
 def _delete_manifest(repository: Repository, marker: markers.DeletionMarker) -> None:
@@ -302,7 +314,8 @@ def copy_pins(source: Repository, target: Repository, now_ms: int) -> None:
     """Mirror the user pins of `source` to the snapshot copies in `target`, adding and removing pins as needed.
 
     If the original snapshot was lost rather than deleted, its copy stays pinned, because it may be the last one.
-    The baselines are copied too, because they record which of the removed pins accepted a loss of records.
+    The baselines are copied too, because they record which of the removed pins accepted a loss of records, and so
+    are the uses of names.
     """
     owner = f"repository {source.id}"
     # Read the target first, so that a pin that another process is copying right now is not mistaken for a removed one.
@@ -324,6 +337,7 @@ def copy_pins(source: Repository, target: Repository, now_ms: int) -> None:
         if has_snapshot(source, marker.subject) or markers.find_deleted_snapshots(source.objects, {marker.subject}):
             markers.open_pins(target.objects).remove(marker.name)
     copy_baselines(source, target)
+    copy_name_uses(source, target)
 
 
 def list_active_pins(repository: Repository, now_ms: int, snapshot_id: str = "") -> list[StoredMarker[Pin]]:

@@ -10,7 +10,7 @@ import uuid
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from quiesce.errors import SeveralClusters, UnknownSnapshot
 from quiesce.records.changes import ChangePosition
@@ -129,17 +129,30 @@ class Lineage:
         )
 
 
-def select_cluster_snapshots(manifests: Sequence[Manifest], selector: str) -> list[Manifest]:
-    """Return the snapshots of the clusters that match `selector`, which is a name, an id, or an id prefix.
+class _OfCluster(Protocol):
+    """A manifest, or the use of a name."""
+
+    @property
+    def cluster_id(self) -> str: ...
+
+    @property
+    def cluster_name(self) -> str: ...
+
+
+def select_cluster_ids(items: Sequence[_OfCluster], selector: str) -> set[str]:
+    """Return the ids of the clusters that match `selector`, which is a name, an id, or an id prefix.
 
     An empty selector matches all clusters. `id:ID` matches only that exact id.
     """
     if selector.startswith(_ID_PREFIX):
-        return [manifest for manifest in manifests if manifest.cluster_id == selector.removeprefix(_ID_PREFIX)]
-    if not selector:
-        return list(manifests)
-    ids = {manifest.cluster_id for manifest in manifests if selector in (manifest.cluster_id, manifest.cluster_name)}
-    ids = ids or {manifest.cluster_id for manifest in manifests if manifest.cluster_id.startswith(selector)}
+        return {selector.removeprefix(_ID_PREFIX)}
+    ids = {item.cluster_id for item in items if selector and selector in (item.cluster_id, item.cluster_name)}
+    return ids or {item.cluster_id for item in items if item.cluster_id.startswith(selector)}
+
+
+def select_cluster_snapshots(manifests: Sequence[Manifest], selector: str) -> list[Manifest]:
+    """Return the snapshots of the clusters that match `selector`; see `select_cluster_ids`."""
+    ids = select_cluster_ids(manifests, selector)
     return [manifest for manifest in manifests if manifest.cluster_id in ids]
 
 

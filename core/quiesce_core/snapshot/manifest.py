@@ -11,8 +11,9 @@ from typing import Annotated, Any
 import msgspec
 
 from quiesce.errors import SnapshotTooLarge, SnapshotUnreadable
-from quiesce.limits import DATABASES, SNAPSHOT_PAGES
+from quiesce.limits import DATABASES, LABEL_KEEP_DAYS, SNAPSHOT_PAGES
 from quiesce.records.changes import END_OF_ENTRY, ChangePosition
+from quiesce.text import DAY_MS, MAX_DURATION_MS
 from quiesce_core.snapshot.containers import (
     MAX_PACK_BYTES,
     MAX_SEALED_BYTES,
@@ -320,6 +321,14 @@ class Manifest(SnapshotState, frozen=True, kw_only=True):
     requested_by: Name = ""
     # The label that the request specified, if any.
     label: Name = ""
+    # How long the request wanted the snapshot to be kept, or 0 if it did not say.
+    keep_for_ms: Annotated[int, msgspec.Meta(ge=0, le=MAX_DURATION_MS)] = 0
+
+    @property
+    def keep_until_ms(self) -> int:
+        """Until when retention keeps the snapshot in any case, or 0. A snapshot without a policy then expires."""
+        keep_for_ms = self.keep_for_ms or (LABEL_KEEP_DAYS * DAY_MS if self.label and self.policy else 0)
+        return keep_for_ms and max(self.log_position.time_ms, self.ended_ms) + keep_for_ms
 
     @property
     def requester(self) -> str:

@@ -105,13 +105,18 @@ def test_each_name_has_one_owner(shop: Shop) -> None:
         assert points.create("wanted", request_id=f"call-{winner}") == calls[winner].result()
         assert [point.name for point in points.list()] == ["wanted"]
 
-        # The name is free once its base snapshot is gone.
-        first_snapshot, _ = coordinator.snapshots.list()
+        # The names stay in use when their snapshots are gone.
+        first_snapshot, labelled_snapshot = coordinator.snapshots.list()
         coordinator.snapshots.delete(first_snapshot.id, force=True)
         refused(shop.restore("wanted"), errors.OutsideRecoveryWindow)
         shop.insert("a", wait=False)
-        points.create("wanted")
-        assert shop.read_tags("--at", "wanted") == "a"
+        shop.run("backup")
+        coordinator.snapshots.delete(labelled_snapshot.id)
+        for old_name in ("wanted", "labelled"):
+            with pytest.raises(errors.NameInUse):
+                points.create(old_name)
+        points.create("new-name")
+        assert shop.read_tags("--at", "new-name") == "a"
 
         with pytest.raises(errors.TooManyRestorePoints):  # noqa: PT012 - a slow machine needs more calls
             for number in itertools.count():

@@ -15,7 +15,7 @@ from dev.harness.cli import Answer, quiesce, user_environment
 from dev.harness.cluster import Cluster
 from dev.harness.waiting import until
 from quiesce import Coordinator, create
-from quiesce.errors import CoordinatorNotLeader, FileExists, Unavailable
+from quiesce.errors import AmbiguousLabel, CoordinatorNotLeader, FileExists, Unavailable
 from quiesce.text import clock_ms
 from quiesce_core.repository import open_repository
 from tests.support.e2e.backup import find_leading_coordinator
@@ -167,6 +167,7 @@ def test_requested_snapshot_is_labelled_saved_copied_and_later_expires(cluster: 
     assert run(cluster, "policies", "apply", "-f", str(policy_file)).code == 0
     file = tmp_path / "before.snapshot"
     request = ("backup", "--policy", "rare", "--label", "before-migration", "--request-id", "migration-7")
+    request += ("--keep-for", "1s")
     passphrase_file = tmp_path / "passphrase"
     passphrase_file.write_text("short")
     passphrase_file.chmod(0o600)
@@ -180,7 +181,7 @@ def test_requested_snapshot_is_labelled_saved_copied_and_later_expires(cluster: 
 
     answer = run(cluster, *request, "--save", str(file))
     assert answer.code == 0, answer.error
-    assert "snapshots pin" in answer.output
+    assert "kept for 1 s" in answer.output
     assert run(cluster, *request, "--save", str(file)).failure is FileExists
     assert run(cluster, *request).code == 0
 
@@ -194,8 +195,37 @@ def test_requested_snapshot_is_labelled_saved_copied_and_later_expires(cluster: 
     with cluster.snapshots() as snapshots:
         assert [summary.id for summary in snapshots.list(label="before-migration")] == [snapshot["id"]]
 
+    until(lambda: clock_ms() > int(snapshot["ended_ms"]) + 1_000, 10, "its --keep-for ends")
     assert run(cluster, "backup", "--policy", "rare").code == 0
     for repository in (cluster.repository, offsite):
         until(lambda: snapshot["id"] not in open_repository(repository).list_snapshot_ids(), 60, "it expires")  # noqa: B023
     count = quiesce("console", "--snapshot", str(file), "--database", DATABASE, script="SELECT count(*) FROM Person")
     assert count.code == 0, count.error
+
+
+@pytest.mark.long
+def test_script_that_runs_twice_recovers_nothing_by_its_label(cluster: Cluster) -> None:
+    assert run(cluster, "policies", "create", "nightly", "--cron", LEAP_DAY, "--keep-last", "2").code == 0
+    script = ("backup", "--policy", "nightly", "--label", "before-script", "--output", "json")
+    first = json.loads(run(cluster, *script).output.splitlines()[-1])
+    with cluster.client() as client:
+        client.database(DATABASE).command("UPDATE Person SET name = 'broken'")
+    second = json.loads(run(cluster, *script).output.splitlines()[-1])
+    assert [job["backup"]["label_ambiguous"] for job in (first, second)] == [False, True]
+    assert run(cluster, "backup", "--policy", "nightly").code == 0
+    assert run(cluster, "snapshots", "forget", "--policy", "nightly", "--yes").code == 0
+
+    options = ("--database", DATABASE, "--class", "Person", "--yes")
+    assert run(cluster, "recover", "before-script", *options).failure is AmbiguousLabel
+    answer = run(cluster, "recover", first["snapshot_id"], *options)
+    assert answer.code == 0, answer.error
+    with cluster.client() as client:
+        assert not list(client.database(DATABASE).query("SELECT FROM Person WHERE name = 'broken'"))
+
+    assert run(cluster, "snapshots", "delete", first["snapshot_id"], "--yes").code == 0
+    assert run(cluster, "recover", "before-script", *options).failure is AmbiguousLabel
+    answer = run(cluster, "backup", "--label", "before-script", "--keep-for", "1s")
+    assert "is now ambiguous" in answer.error
+    assert "before-script (ambiguous)" in answer.output
+    repository = open_repository(cluster.repository)
+    until(lambda: not any(name in answer.output for name in repository.list_snapshot_ids()), 60, "it expires")

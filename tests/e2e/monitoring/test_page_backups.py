@@ -376,7 +376,7 @@ def test_label_names_a_snapshot_in_the_address_of_a_view(cluster: Cluster, addre
     page.goto(f"http://{address}/#/snapshots/ada%40release%2F1.2")
     expect(page.locator("a[aria-expanded=true] ~ code.id")).to_have_text(snapshot_id)
     page.goto(f"http://{address}/#/snapshots/shared")
-    expect(page.get_by_role("alert")).to_contain_text("2 snapshots have it")
+    expect(page.get_by_role("alert")).to_contain_text("2 snapshots have had it")
 
     page.goto(f"http://{address}/#/data/{DATABASE}%40ada%40release%2F1.2%40default")
     changes = page.get_by_role("region", name="Changes")

@@ -168,6 +168,7 @@ const JobRow = ({ job }) => html`<tr>
   <th scope="row"><${Time} unixMs=${job.started_ms} withSeconds withoutAge />${" "}<${Origin} of=${job} />
     <code class="id">${job.id}</code></th>
   <td><${JobState} state=${job.state} />${job.state === "failed" && html`<${Details} text=${job.error} />`}
+    ${job.label_ambiguous && html`<small class="reason">the label was used before, so it is ambiguous</small>`}
     ${job.waiting_for && html`<small class="reason">waiting for ${job.waiting_for}</small>`}</td>
   <td class="number">${job.ended_ms ? formatDuration(job.ended_ms - job.started_ms) : "–"}</td>
   <td class="nowrap">${job.node_id ? `node ${job.node_id}, ${job.drained ? "drained" : "not drained"}` : "–"}</td>

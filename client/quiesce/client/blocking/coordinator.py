@@ -276,9 +276,11 @@ class Backups(base.Blocking[AsyncBackups]):
 
         Keyword Args:
             policy: the policy whose repository, copies and retention apply to the snapshot. Without one, the snapshot
-                is kept until you delete it, and is not copied.
-            label: a name to use instead of the id, such as `"before-migration"`. It does not protect the snapshot
-                from retention; `snapshots.pin` does.
+                is not copied, and is kept until you delete it or `keep_for` ends.
+            label: a name to use instead of the id, such as `"before-v1.4.2"`. If it was used before, the backup
+                succeeds, but the label names no snapshot any more, and the job's `backup.label_ambiguous` is set.
+            keep_for: with a policy, keep the snapshot for at least this long (default: 14 days if it has a label).
+                Without a policy, delete it after this time.
             request_id: an idempotency key. A call that repeats it returns the job of the first call, even if that
                 call came from an earlier run of your program (default: a new key).
             fail_if_busy: raise BackupRunning instead of waiting for another backup.

@@ -37,6 +37,7 @@ class BackupRequest(BackupOptions, total=False):
 
     policy: Annotated[str | None, "policy"]
     label: Annotated[str | None, "label"]
+    keep_for: Annotated[Duration | None, "keep_for_ms"]
     request_id: Annotated[str | None, "request_id"]
     fail_if_busy: Annotated[bool, "fail_if_busy"]
     node_id: Annotated[int | None, "node_id"]
@@ -71,9 +72,11 @@ class AsyncBackups(AsyncJobClient):
 
         Keyword Args:
             policy: the policy whose repository, copies and retention apply to the snapshot. Without one, the snapshot
-                is kept until you delete it, and is not copied.
-            label: a name to use instead of the id, such as `"before-migration"`. It does not protect the snapshot
-                from retention; `snapshots.pin` does.
+                is not copied, and is kept until you delete it or `keep_for` ends.
+            label: a name to use instead of the id, such as `"before-v1.4.2"`. If it was used before, the backup
+                succeeds, but the label names no snapshot any more, and the job's `backup.label_ambiguous` is set.
+            keep_for: with a policy, keep the snapshot for at least this long (default: 14 days if it has a label).
+                Without a policy, delete it after this time.
             request_id: an idempotency key. A call that repeats it returns the job of the first call, even if that
                 call came from an earlier run of your program (default: a new key).
             fail_if_busy: raise BackupRunning instead of waiting for another backup.
@@ -194,8 +197,8 @@ def _convert_argument(keyword: str, field: Any, value: Any) -> object:
     if field.enum_type is not None:
         return to_enum_value(keyword, field.enum_type, value)
     if field.name.endswith("_ms"):
-        # Zero turns a setting off.
-        return to_duration_ms(keyword, value or None)
+        # Zero turns a setting off, but a `keep_for` of zero must not keep a snapshot forever.
+        return to_duration_ms(keyword, value if keyword == "keep_for" else value or None)
     return build_assertions(value) if keyword == "assertions" else value
 
 

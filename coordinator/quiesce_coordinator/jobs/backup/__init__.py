@@ -15,4 +15,5 @@ The path from the gRPC call to the manifest:
 7. `RepositoryHandle.publish_draft` (repositories/access.py) adds the coordinator's fields to the draft.
 8. `Repository.publish_manifest` (in `quiesce_core`) calls `publish_snapshot`, which checks the objects and writes the
    manifest. Only now does the snapshot exist.
+9. `share_label` (labels.py) records its label, and finds out whether that was used before.
 """

@@ -62,6 +62,7 @@ from quiesce.v1.node_pb2 import SERVING_STATE_BACKUPS_ONLY, CheckpointPosition, 
 from quiesce_coordinator.cluster_state.job_store import JobStore
 from quiesce_coordinator.jobs.backup import cluster
 from quiesce_coordinator.jobs.backup.history import build_criteria
+from quiesce_coordinator.jobs.backup.labels import share_label
 from quiesce_coordinator.jobs.backup.lease import BackupLease, is_own_lease, release_own_lease
 from quiesce_coordinator.jobs.backup.precheck import RepositoryPrecheck
 from quiesce_coordinator.jobs.backup.replicas import (
@@ -201,6 +202,10 @@ async def _run_attempts(runner: JobRunner, context: BackupContext, writer: JobWr
                 return build_failure(job_error)
             runner.add_event(f"failed on node {backup.node_id}, attempt {job.attempts}, step {step_failure.step}")
             await runner.begin_next_attempt()
+
+    await share_label(job, context.repositories, context.lineage_checker, context.store)
+    if backup.label_ambiguous:
+        runner.add_event(f"the label `{backup.request.label}` was used before, so it is now ambiguous")
     return Job(state=JOB_STATE_SUCCEEDED)
 
 
@@ -287,12 +292,14 @@ class BackupAttempt:
         """
         timeouts = self._timeouts
         backup = self._backup
+        context = self._context
         loop = asyncio.get_running_loop()
 
         # The job manager has just validated the cache, and the fence will do so again.
         with share_validation(max_age_s=RECENT_READ_S):
             check_started_s = loop.time()
             survey = await self._run_step(BackupStep.CHECK, self._check_repository(), timeouts.check_ms)
+            await share_label(self._job, context.repositories, context.lineage_checker, context.store)
             if loop.time() - check_started_s >= RECENT_READ_S:
                 survey = None
             # A retry waits longer for a replica, to give a failed node time to restart.

@@ -8,12 +8,14 @@ from typing import Any, NamedTuple
 
 from google.protobuf.field_mask_pb2 import FieldMask
 
-from quiesce.errors import InvalidRequest
-from quiesce.text import format_exact_duration
+from quiesce.errors import InvalidRequest, LevelTooLow
+from quiesce.limits import LABEL_KEEP_DAYS
+from quiesce.text import DAY_MS, MAX_DURATION_MS, format_exact_duration
 from quiesce.v1.backup_job_pb2 import TRIGGER_COORDINATOR, TRIGGER_SCHEDULE, CreateBackupRequest, Drain
 from quiesce.v1.jobs_pb2 import Job
 from quiesce.v1.node_pb2 import NodeStatus, ServingState
 from quiesce.v1.policies_pb2 import PolicySpec
+from quiesce_coordinator.jobs.backup.cluster import survey_cluster
 from quiesce_coordinator.jobs.backup.steps import MIN_LEASE_MS
 from quiesce_coordinator.repositories.access import Repositories
 from quiesce_core.base.leases import MAX_LEASE_MS
@@ -26,6 +28,8 @@ POLICY_OPTIONS = tuple(
     name for name in CreateBackupRequest.DESCRIPTOR.fields_by_name if name in PolicySpec.DESCRIPTOR.fields_by_name
 )
 _REQUESTER_BY_TRIGGER = {TRIGGER_SCHEDULE: SCHEDULE_REQUESTER, TRIGGER_COORDINATOR: "(coordinator)"}
+# Below this cluster level, a rollback to version 0.7.0 is possible, whose retention ignores `keep_for_ms`.
+_KEEP_FOR_LEVEL = 6
 
 
 class JobPolicy(NamedTuple):
@@ -71,6 +75,7 @@ async def validate_request(request: CreateBackupRequest, client: DaemonClient, r
 
     Raises:
         InvalidRequest, UnknownRepository, UnknownDatabase: an option is invalid.
+        LevelTooLow: the cluster level does not allow `keep_for_ms`.
     """
     repositories.get(request.repository)
     if request.lease_ms and not MIN_LEASE_MS <= request.lease_ms <= MAX_LEASE_MS:
@@ -81,6 +86,11 @@ async def validate_request(request: CreateBackupRequest, client: DaemonClient, r
         raise InvalidRequest(detail=f"this coordinator does not support the `drain` value {request.drain}")
     if request.label:
         check_name(request.label, "label")
+    if request.keep_for_ms > MAX_DURATION_MS:
+        limit = format_exact_duration(MAX_DURATION_MS)
+        raise InvalidRequest(detail=f"`keep_for_ms` is {request.keep_for_ms}, but the limit is {limit}")
+    if request.keep_for_ms and (level := (await survey_cluster(client.admin)).cluster_level) < _KEEP_FOR_LEVEL:
+        raise LevelTooLow(level=level, needed=_KEEP_FOR_LEVEL)
     if len(set(request.databases)) < len(request.databases):
         raise InvalidRequest(detail="a database is listed twice")
     for name in request.databases:
@@ -91,14 +101,16 @@ def describe_retention(request: CreateBackupRequest, policy: JobPolicy | None) -
     """Return how long the snapshot of a request will be kept, and where it will be copied to."""
     if policy is None:
         cause = f"policy {request.policy} no longer exists" if request.policy else "the request names no policy"
-        return f"kept until you delete it, and not copied, because {cause}"
+        expires = request.keep_for_ms and not request.policy
+        kept = f"deleted after {format_exact_duration(request.keep_for_ms)}" if expires else "kept until you delete it"
+        return f"{kept}, and not copied, because {cause}"
     spec = policy.spec
     copies = f"copied to {', '.join(spec.copy_to)}" if spec.copy_to else "not copied"
-    text = f"kept by the rules of policy {spec.name}, and {copies}"
+    keep_for_ms = request.keep_for_ms or (LABEL_KEEP_DAYS * DAY_MS if request.label else 0)
+    kept = f"kept for {format_exact_duration(keep_for_ms)}, then" if keep_for_ms else "kept"
+    text = f"{kept} by the rules of policy {spec.name}, and {copies}"
     if policy.paused:
         text += ". The policy is paused, so nothing happens to the snapshot until it is resumed"
-    if request.label:
-        text += ". The label does not protect it: to keep it, see `quiesce snapshots pin --help`"
     return text
 
 
@@ -114,6 +126,7 @@ def build_origin_fields(job: Job) -> dict[str, object]:
         "manual_run": bool(job.policy) and job.backup.trigger != TRIGGER_SCHEDULE,
         "requested_by": job.backup.requested_by,
         "label": job.backup.request.label,
+        "keep_for_ms": job.backup.request.keep_for_ms,
     }
 
 

@@ -197,6 +197,10 @@ class Timeline:
         """Return `base` and all base snapshots that are connected to it without a gap, in order."""
         return [other for other in self.bases if other is base or (base.span and other.span is base.span)]
 
+    def list_archived_points(self) -> list[ArchivedRestorePoint]:
+        """Return all restore points in the archive, even if their positions cannot be restored."""
+        return [point for span in self.coverage.spans for point in span.restore_points]
+
     def list_restore_points(self) -> list[ArchivedRestorePoint]:
         """Return the restore points whose positions can be restored, in log order."""
         points = [point for span in self.coverage.unbroken_spans for point in span.restore_points]

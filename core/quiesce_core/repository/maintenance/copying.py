@@ -37,6 +37,7 @@ from quiesce_core.repository.maintenance.garbage import WriterRegistration, unli
 from quiesce_core.repository.removal import pin_while_reading
 from quiesce_core.repository.repository import Repository, list_snapshot_objects, list_snapshot_tables, open_repository
 from quiesce_core.repository.snapshots.check import Depth, check_repository
+from quiesce_core.repository.snapshots.name_uses import list_name_uses, record_name_uses
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.gateway import ignore_read_guard
 from quiesce_core.repository.storage.link import Channel, get_link
@@ -117,6 +118,10 @@ def copy_snapshot(
         RepositoryFull, RepositoryUnusable: the target cannot be written.
     """
     snapshot_id = manifest.snapshot_id
+    if manifest.label:
+        # This comes first, or the snapshot could appear in the target as the only one with its label.
+        uses = list_name_uses(source, manifest.label, source.list_snapshots(on_damage=lambda _: None))
+        record_name_uses(target, manifest.label, uses)
     # This drops the user table if the target is not encrypted.
     manifest = target.adapt_manifest(manifest)
     manifest_damaged = False

@@ -300,12 +300,12 @@ class _LockedBucket:
             return None
 
     def list_small_objects(self) -> Iterator[ObjectVersion]:
-        """Yield the format file, the keys, the users' pins, and the markers that say how to read the archives."""
+        """Yield the format file, the keys, the users' pins, and the objects that explain archives and names."""
         objects = self._repository.objects
         names = set(list_format_and_key_objects(self._repository))
         pins = list_active_pins(self._repository, clock_ms())
         names.update(pin.name for pin in pins if pin.value.until_ms is None)
-        for folder in (storage.ARCHIVE_STARTS, storage.PROMOTIONS):
+        for folder in (storage.ARCHIVE_STARTS, storage.PROMOTIONS, storage.NAMES):
             names.update(info.name for info in objects.list_objects(folder))
 
         for folder in sorted({name.partition("/")[0] for name in names}):

@@ -1,7 +1,7 @@
 """Resolves the name by which a user refers to a backup: an id, a short id, `latest`, a label or a restore point.
 
-`resolve_name` is the only function that interprets such a name. Its meaning can change with the next backup, so a
-command resolves it once, and uses the result for its confirmation, its job and every retry.
+`resolve_name` is the only function that interprets such a name. The next backup moves `latest`, and can make a label
+ambiguous, so a command resolves a name once, and uses the result for its confirmation, its job and every retry.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -29,11 +29,13 @@ from quiesce_core.repository.archive.lineage_rule import LineageRule, is_cluster
 from quiesce_core.repository.archive.window import RecoveryBase, RecoveryWindow, Timeline, compute_window
 from quiesce_core.repository.removal import has_snapshot
 from quiesce_core.repository.repository import Repository
+from quiesce_core.repository.snapshots.name_uses import NameUse, list_name_uses
 from quiesce_core.snapshot.lineage import (
     Lineage,
     build_id_selector,
     can_be_latest,
     find_latest_snapshot,
+    select_cluster_ids,
     select_cluster_snapshots,
 )
 from quiesce_core.snapshot.manifest import LATEST, Manifest, is_generated_snapshot_id, is_snapshot_id, may_be_newer
@@ -95,7 +97,7 @@ def resolve_name(
 
     Raises:
         UnknownSnapshot: nothing has this name.
-        AmbiguousId, AmbiguousLabel: a short id or a label matches several snapshots.
+        AmbiguousId, AmbiguousLabel: a short id matches several snapshots, or a label was used more than once.
         SeveralClusters: `latest` is ambiguous, because there are several histories, or a successor has no snapshot.
         DamagedObject: a damaged manifest may be newer than `latest`, or may have the label.
         The errors of `find_restore_point`, other than UnknownTarget.
@@ -119,12 +121,14 @@ def resolve_name(
     except UnknownTarget:
         pass
     except OutsideRecoveryWindow as error:
-        # The name is free again, so a label may have taken it.
         expired_error = error
     try:
-        return NamedSnapshot(_find_labelled_snapshot(repository, name, source_cluster, is_visible))
+        snapshot_id = _find_labelled_snapshot(repository, name, source_cluster, is_visible)
     except UnknownSnapshot as error:
         raise expired_error or error from None
+    if expired_error is not None:
+        raise AmbiguousLabel(label=name, count=2, matches=f"{snapshot_id}, and a restore point that has expired")
+    return NamedSnapshot(snapshot_id)
 
 
 def find_restore_point(
@@ -140,7 +144,7 @@ def find_restore_point(
     """
 
     def list_archived(timeline: Timeline) -> list[ArchivedRestorePoint]:
-        return [point for span in timeline.coverage.spans for point in span.restore_points if point.name == name]
+        return [point for point in timeline.list_archived_points() if point.name == name]
 
     # These checks come first, because a label must also work in a repository with several histories.
     unknown_error = UnknownTarget(name=name, repository=repository.location)
@@ -231,7 +235,15 @@ def check_name(name: str, kind: str) -> None:
     if len(name) > LABEL_CHARACTERS:
         raise InvalidRequest(detail=f"the {kind} has {len(name)} characters, but the limit is {LABEL_CHARACTERS}")
     if problem := _find_name_problem(name):
-        raise InvalidRequest(detail=f"the {kind} {name!r} {problem}. Choose a name such as before-migration")
+        raise InvalidRequest(detail=f"the {kind} {name!r} {problem}. Choose a name such as {_suggest_name(name)}")
+
+
+def _suggest_name(refused_name: str) -> str:
+    """Return a valid name that is as unique as the refused one, such as `v1.4.2` for `1.4.2`."""
+    is_version = refused_name.replace(".", "").isdecimal()
+    suggestion = f"v{refused_name}" if is_version else f"before-{refused_name}"
+    is_usable = refused_name and refused_name.lower() not in (LATEST, END) and is_valid_name(suggestion)
+    return suggestion if is_usable else "before-migration-42"
 
 
 def is_valid_name(name: str) -> bool:
@@ -285,33 +297,44 @@ def _expand_short_id(
 
 
 def _find_labelled_snapshot(repository: Repository, label: str, source_cluster: str, is_visible: SnapshotFilter) -> str:
-    """Return the id of the only snapshot with a label.
+    """Return the id of the only snapshot that has ever had a label.
 
     Unlike `latest`, a label prefers neither the newest snapshot nor the caller's own cluster, because its user means
-    one particular snapshot.
+    one particular snapshot. Deleted snapshots count too, because the user may mean one of them.
     """
     damages: list[DamagedObject] = []
-    visible = [manifest for manifest in repository.list_snapshots(damages.append) if is_visible(manifest)]
-    matches = [manifest for manifest in select_cluster_snapshots(visible, source_cluster) if manifest.label == label]
+    manifests = repository.list_snapshots(damages.append)
+    present_ids = {manifest.snapshot_id for manifest in manifests}
+    uses = list_name_uses(repository, label, manifests)
+    uses = [use for use in uses if use.snapshot is None or is_visible(use.snapshot)]
+    cluster_ids = select_cluster_ids([*filter(is_visible, manifests), *uses], source_cluster)
+    # The cluster of a damaged record is unknown.
+    matches = [use for use in uses if use.cluster_id in cluster_ids or not use.cluster_id]
     if len(matches) > 1:
-        raise AmbiguousLabel(label=label, count=len(matches), matches=_describe_matches(matches))
+        raise AmbiguousLabel(label=label, count=len(matches), matches=_describe_uses(matches, present_ids))
     if damages:
-        raise LabelUncertain(label=label, matches=_describe_matches(matches) or "none", **damages[0].fields)
-    if not matches:
+        raise LabelUncertain(label=label, matches=_describe_uses(matches, present_ids) or "none", **damages[0].fields)
+    if not matches or matches[0].id not in present_ids:
         description = f"{label} of cluster {source_cluster}" if source_cluster else label
+        if matches:
+            description += f", which stood for {_describe_uses(matches, present_ids)},"
         raise UnknownSnapshot(snapshot_id=description, repository=repository.location)
-    return matches[0].snapshot_id
+    return matches[0].id
 
 
-def _describe_matches(oldest_first: Sequence[Manifest]) -> str:
-    """List the newest of these snapshots, with what a user needs to choose between them."""
-    has_several_clusters = len({manifest.cluster_id for manifest in oldest_first}) > 1
+def _describe_uses(oldest_first: Sequence[NameUse], present_ids: Collection[str]) -> str:
+    """List the newest of these uses of a name, with what a user needs to choose between them."""
+    has_several_clusters = len({use.cluster_id for use in oldest_first} - {""}) > 1
     descriptions = []
-    for manifest in reversed(oldest_first[-MAX_LISTED_MATCHES:]):
-        details = f"taken {format_time(manifest.log_position.time_ms)} by {manifest.requester or 'an unknown user'}"
-        if has_several_clusters:
-            details += f", in cluster {manifest.cluster_name} with the id {manifest.cluster_id}"
-        descriptions.append(f"{manifest.snapshot_id} ({details})")
+    for use in reversed(oldest_first[-MAX_LISTED_MATCHES:]):
+        details = []
+        if use.time_ms:
+            details.append(f"taken {format_time(use.time_ms)} by {use.user or 'an unknown user'}")
+        if has_several_clusters and use.cluster_id:
+            details.append(f"in cluster {use.cluster_name} with the id {use.cluster_id}")
+        if use.id not in present_ids and not use.is_restore_point:
+            details.append("deleted or in another repository")
+        descriptions.append(f"{'a restore point' if use.is_restore_point else use.id} ({', '.join(details)})")
     if unlisted_count := len(oldest_first) - len(descriptions):
         descriptions.append(f"and {unlisted_count:,} more")
     return ", ".join(descriptions)

@@ -599,6 +599,8 @@ DRILLS = "verified"
 # The markers through which processes coordinate: see markers.py.
 PINS = "pins"
 BASELINES = "baselines"
+# What each label and restore point has stood for: see name_uses.py.
+NAMES = "names"
 WRITERS = "writers"
 CLAIMS = "claims"
 DELETE_INTENTS = "removals"
@@ -612,7 +614,7 @@ DAMAGED = "damaged"
 # The receipts of recovery kits: see recovery_kit.py.
 KITS = "kits"
 # The markers that retention must write before it can free any space. They may use the ballast.
-_PRUNING_FOLDERS = (DELETE_INTENTS, TOMBSTONES, GARBAGE, SWEEPS, ARCHIVE_STARTS, PINS, BASELINES)
+_PRUNING_FOLDERS = (DELETE_INTENTS, TOMBSTONES, GARBAGE, SWEEPS, ARCHIVE_STARTS, PINS, BASELINES, NAMES)
 _MANIFEST_SUFFIX = ".manifest"
 _PACK_SUFFIX = ".pack"
 _TABLE_SUFFIX = ".table"

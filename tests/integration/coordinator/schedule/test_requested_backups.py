@@ -170,7 +170,7 @@ async def test_policy_applies_to_a_request_but_does_not_make_it_scheduled(
     assert [database.name for database in manifest.databases] == ["shop"]
     assert not cluster.drained
     assert "copied to offsite" in job.proto.backup.retention
-    assert "snapshots pin" in job.proto.backup.retention
+    assert "kept for 14 d, then by the rules of policy p" in job.proto.backup.retention
     await async_until(lambda: coordinator.published)
 
     job = await (await client.backups.create()).wait()

@@ -7,10 +7,12 @@ import msgspec
 import pytest
 
 from dev.harness.archives import START_MS, make_change, publish_empty_snapshot
-from quiesce.errors import AmbiguousRestorePoint, OutsideRecoveryWindow, SeveralClusters, UnknownTarget
+from quiesce.errors import AmbiguousLabel, AmbiguousRestorePoint, OutsideRecoveryWindow, SeveralClusters, UnknownTarget
 from quiesce.records.changes import ChangePosition
 from quiesce.records.recovery_target import parse_target
 from quiesce.text import clock_ms
+from quiesce.v1.policies_pb2 import PolicySpec
+from quiesce_coordinator.upkeep.pruner import SnapshotOwner, prune_change_files
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive
@@ -111,7 +113,20 @@ def test_later_label_does_not_hide_a_restore_point(repository: Repository) -> No
     publish_empty_snapshot(repository, "a", 8, label="marked")
     publish_empty_snapshot(repository, "a", 9, label="expired")
     assert find(repository, "marked") == ("a-3", 5)
-    assert choose_point_in(repository, PointRequest("expired")).snapshot.snapshot_id == "a-9"
+    with pytest.raises(AmbiguousLabel, match="a-9, and a restore point that has expired"):
+        choose_point_in(repository, PointRequest("expired"))
+
+
+def test_label_does_not_take_the_name_of_a_pruned_restore_point(repository: Repository) -> None:
+    archive = write_points(repository, "a", {2: "pruned"})
+    publish_empty_snapshot(repository, "a", 9)
+    owner = SnapshotOwner("a", PolicySpec(continuous_ms=1000))
+    assert prune_change_files(repository, owner, clock_ms())
+    assert archive.read_first_group() > 0
+
+    publish_empty_snapshot(repository, "a", 12, label="pruned")
+    with pytest.raises(AmbiguousLabel, match=r"a-12 .*, a restore point \(taken .* by ada\)"):
+        choose_point_in(repository, PointRequest("pruned"))
 
 
 def test_name_is_searched_in_one_history(repository: Repository) -> None:

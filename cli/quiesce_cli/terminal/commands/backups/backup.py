@@ -9,8 +9,9 @@ import click
 
 from quiesce.client.blocking.coordinator import Backups
 from quiesce.errors import NodesDiverged
+from quiesce.limits import LABEL_KEEP_DAYS
 from quiesce.rpc.conversion import stream_protos, to_protos
-from quiesce.text import format_amount, format_size
+from quiesce.text import format_amount, format_size, parse_retention_ms
 from quiesce.v1.backups_pb2 import BackupCandidate
 from quiesce.v1.jobs_pb2 import Job, JobProgress
 from quiesce.v1.snapshots_pb2 import SnapshotSummary
@@ -24,6 +25,7 @@ from quiesce_cli.terminal.formatting import (
     format_drain_decision,
     format_fallback,
     format_job_event,
+    format_job_label,
     format_properties,
 )
 from quiesce_cli.terminal.habits import VERB_HABITS
@@ -32,6 +34,7 @@ from quiesce_cli.terminal.options import (
     RATE,
     SECONDS,
     MutatingCommand,
+    ParsedValue,
     coordinator_option,
     names_option,
 )
@@ -101,9 +104,15 @@ class _BackupCommand(MutatingCommand):
     "--policy",
     metavar="NAME",
     shell_complete=complete_policies,
-    help="Use this policy's settings, copies and retention. Without it, the snapshot is kept until you delete it.",
+    help="Use this policy's settings, copies and retention. Without it or --keep-for, the snapshot never expires.",
 )
-@click.option("--label", metavar="LABEL", help="Name that you can use instead of the id, such as before-migration.")
+@click.option("--label", metavar="LABEL", help="Unique name that you can use instead of the id, such as before-v1.4.2.")
+@click.option(
+    "--keep-for",
+    type=ParsedValue("duration", lambda text: parse_retention_ms(text, minimum=1000) / 1000),
+    help=f"With --policy, keep the snapshot at least this long (default with --label: {LABEL_KEEP_DAYS}d). Without a "
+    "policy, delete it after this time.",
+)
 @add_backup_options
 @click.option(
     "--node",
@@ -167,7 +176,7 @@ def run_backup(
 ) -> None:
     """Back up the cluster's databases without interrupting service.
 
-    $ quiesce backup --policy nightly --label before-migration
+    $ quiesce backup --policy nightly --label "before-migration-$(date +%s)"
 
     The backup drains one replica (takes it out of service), reads a consistent snapshot from it, and returns it to
     service. If no replica can be spared, because a node is down or the cluster has only one node, the backup reads
@@ -258,11 +267,17 @@ def follow_backup(output: Output, coordinator: str, responses: Iterator[JobProgr
             "Warning: the incremental backup did not match the replica's checksums, so all records were read again: "
             f"{job.backup.reread_reason}. The new snapshot is correct. See docs/how-backups-work.md."
         )
+    if job.backup.label_ambiguous:
+        output.print_message(
+            f"Warning: the label `{job.backup.request.label}` was used before, so it is now ambiguous. Refer to this "
+            f"snapshot by its id, {job.snapshot_id}, and give each backup a label of its own."
+        )
 
     details = connect_coordinator(coordinator).snapshots.get(job.snapshot_id, repository=job.repository).proto
     properties = (
         build_snapshot_properties(details.summary) if detailed else _build_brief_properties(job, details.summary)
     )
+    properties["Label"] = format_job_label(job)
     properties["Retention"] = job.backup.retention
     output.print_result(job, format_properties(properties), snapshot=details.summary)
     if job.backup.diverged_nodes:

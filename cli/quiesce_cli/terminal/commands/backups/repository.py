@@ -54,6 +54,7 @@ from quiesce_core.repository.maintenance.copying import SNAPSHOT_ERRORS, copy_sn
 from quiesce_core.repository.maintenance.recovery_kit import format_write_command, has_current_master_keys
 from quiesce_core.repository.removal import copy_baselines
 from quiesce_core.repository.repository import compute_lock_end_ms
+from quiesce_core.repository.snapshots.name_uses import copy_name_uses
 from quiesce_core.repository.snapshots.names import find_snapshot
 from quiesce_core.repository.storage.format_file import MAX_LOCK_DAYS
 from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE, Protection
@@ -221,6 +222,8 @@ def copy_repository_snapshots(
             if copy_snapshot(source, destination, manifest, bar.update, throttle):
                 copied_ids.append(manifest.snapshot_id)
     copy_baselines(source, destination)
+    if not snapshot_id:
+        copy_name_uses(source, destination)
 
     # Unless one snapshot was requested, also copy each timeline's archive: the numbered change files that record one
     # cluster's writes. A hole is a range of missing file numbers. Fill the target's holes, then append new files.

@@ -1,0 +1,142 @@
+"""Remembers what each label and each restore point's name has stood for. See docs/formats/repository.md, "Names".
+
+A name must never come to mean something else. Its uses are therefore recorded in objects that are never deleted, and
+that reach the copies of the repository. A manifest counts as a use too, so a snapshot needs its record only by the
+time that it is deleted. Only published snapshots are recorded, because a failed backup must not use up its label.
+"""
+
+from collections import Counter
+from collections.abc import Iterable
+
+import msgspec
+from msgspec.structs import replace
+
+from quiesce.errors import DamagedObject
+from quiesce_core.base import event_log
+from quiesce_core.repository.archive.window import RecoveryWindow
+from quiesce_core.repository.repository import Repository
+from quiesce_core.repository.storage import storage
+from quiesce_core.snapshot.containers import MalformedObject, compute_digest, seal_json, unseal_json_as
+from quiesce_core.snapshot.manifest import Manifest, Name, Time, reduce_manifest
+
+_SUFFIX = ".json"
+# Two uses make a name ambiguous for good, so a script with a fixed label does not add a record with each run.
+_RECORDS_PER_AUDIENCE = 2
+
+
+class NameUse(msgspec.Struct, frozen=True):
+    """A snapshot or a restore point that has had a name. Of a damaged record, only the name and the id are known."""
+
+    name: Name
+    # A snapshot id, or the archive and the log index of a restore point.
+    id: Name
+    cluster_id: Name = ""
+    cluster_name: Name = ""
+    time_ms: Time = 0
+    user: Name = ""
+    is_restore_point: bool = False
+    # The part of the manifest that decides who may see the snapshot. Without it, the use counts for every user.
+    snapshot: Manifest | None = None
+
+    @classmethod
+    def from_manifest(cls, manifest: Manifest) -> NameUse:
+        """Return the use of a snapshot's label."""
+        return cls(
+            manifest.label,
+            manifest.snapshot_id,
+            manifest.cluster_id,
+            manifest.cluster_name,
+            manifest.log_position.time_ms,
+            manifest.requester,
+            snapshot=replace(reduce_manifest(manifest, ""), databases=manifest.databases),
+        )
+
+    @property
+    def audience(self) -> object:
+        """A value that is equal for uses that the same requests can see."""
+        return self.cluster_id, self.snapshot and frozenset(database.id for database in self.snapshot.databases)
+
+
+def list_name_uses(repository: Repository, name: str, manifests: Iterable[Manifest] = ()) -> list[NameUse]:
+    """Return the recorded uses of a name, and its uses as a label in `manifests`, oldest first.
+
+    Read the manifests before this call, because a deletion writes the record first.
+    """
+    uses = {manifest.snapshot_id: NameUse.from_manifest(manifest) for manifest in manifests if manifest.label == name}
+    folder = _format_folder(name)
+    for object_name in _list_records(repository, folder):
+        use_id = object_name.removeprefix(f"{folder}/").removesuffix(_SUFFIX)
+        if use_id not in uses:
+            uses[use_id] = _read_record(repository, object_name) or NameUse(name, use_id)
+    return sorted(uses.values(), key=lambda use: (use.time_ms, use.id))
+
+
+def record_name_uses(repository: Repository, name: str, uses: Iterable[NameUse]) -> None:
+    """Record these uses of one name, as far as that is needed. This is safe to repeat."""
+    recorded = list_name_uses(repository, name)
+    recorded_ids = {use.id for use in recorded}
+    counts = Counter(use.audience for use in recorded)
+    for use in uses:
+        if use.id not in recorded_ids and counts[use.audience] < _RECORDS_PER_AUDIENCE:
+            _write_record(repository, use)
+            counts[use.audience] += 1
+
+
+def record_restore_points(window: RecoveryWindow, cluster_ids: Iterable[str]) -> None:
+    """Record the names of the restore points in the archives of these clusters. Call this before pruning them."""
+    cluster_names = {manifest.cluster_id: manifest.cluster_name for manifest in window.manifests}
+    uses = [
+        NameUse(
+            point.name,
+            f"{timeline.archive.folder}.{point.position.log_index}",
+            cluster_id,
+            cluster_names.get(cluster_id, ""),
+            point.time_ms,
+            point.user,
+            is_restore_point=True,
+        )
+        for cluster_id in cluster_ids
+        for timeline in window.list_timelines(cluster_id)
+        for point in timeline.list_archived_points()
+    ]
+    present_names = _list_records(window.repository) if uses else set()
+    for use in uses:
+        if _format_record_name(use) not in present_names:
+            _write_record(window.repository, use)
+
+
+def copy_name_uses(source: Repository, target: Repository) -> None:
+    """Copy all records that `target` lacks, so that a name which is ambiguous in `source` is so in the copy."""
+    if object_names := _list_records(source):
+        for object_name in sorted(object_names - _list_records(target)):
+            if (use := _read_record(source, object_name)) is not None:
+                _write_record(target, use)
+
+
+def _format_folder(name: str) -> str:
+    # A name can contain characters that an object's name cannot.
+    return f"{storage.NAMES}/{compute_digest(name.encode()).hex()[:32]}"
+
+
+def _format_record_name(use: NameUse) -> str:
+    return f"{_format_folder(use.name)}/{use.id}{_SUFFIX}"
+
+
+def _list_records(repository: Repository, folder: str = storage.NAMES) -> set[str]:
+    return {info.name for info in repository.objects.list_objects(folder) if info.name.endswith(_SUFFIX)}
+
+
+def _read_record(repository: Repository, object_name: str) -> NameUse | None:
+    """Return a record, or None if it is damaged."""
+    try:
+        use = unseal_json_as(NameUse, repository.objects.get(object_name))
+    except (FileNotFoundError, DamagedObject, MalformedObject) as error:
+        event_log.debug("could not read the record of a name", object=object_name, error=str(error))
+        return None
+    return use if _format_record_name(use) == object_name else None
+
+
+def _write_record(repository: Repository, use: NameUse) -> None:
+    object_name = _format_record_name(use)
+    if repository.objects.put_if_absent(object_name, seal_json(use)):
+        repository.lock_object(object_name)
