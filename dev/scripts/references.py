@@ -74,7 +74,7 @@ GRPC_PAGE = """\
 # gRPC
 
 This reference describes the services in the `quiesce.v1` package. If you are writing a client, also read the
-[rules for clients](../../guide/other-languages.md), the list of [errors](../../errors.md), and the
+[rules for clients](../../guide/grpc.md), the list of [errors](../../errors.md), and the
 [additional rights](../../rights.md) that some requests require.
 
 {services}

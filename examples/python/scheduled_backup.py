@@ -1,7 +1,7 @@
 """Schedule a daily backup, take one backup now, and verify its snapshot. The user needs the role `operator`."""
 
 import os
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import quiesce
 
@@ -11,8 +11,9 @@ with quiesce.Coordinator(os.environ["COORDINATOR_URL"]) as coordinator:
     [change] = coordinator.policies.apply([daily])
     print(f"The next scheduled backup starts at {change.policy.next_run:%H:%M %Z}.")
 
-    # The policy's retention applies to this snapshot too. `wait` raises the error of a backup that fails.
-    backup = coordinator.backups.create(policy="daily", label="example")
+    # A label must be unique. The policy keeps a snapshot with a label for at least 14 days.
+    backup = coordinator.backups.create(policy="daily", label=f"example-{datetime.now(UTC):%Y%m%d-%H%M%S}")
+    # `wait` raises the error of a backup that fails.
     job = backup.wait(timeout=timedelta(minutes=10))
     print(f"The backup {job.state} at {job.ended:%H:%M:%S %Z}.")
 

@@ -83,9 +83,9 @@ def test_code_cites_only_existing_decisions() -> None:
     assert dangling == []
 
 
-@pytest.mark.parametrize(("name", "language"), [("other-languages", "go"), ("other-languages", "java"), ("grpc", "go")])
-def test_the_guide_shows_the_programs_that_the_tests_run(name: str, language: str) -> None:
-    page = (ROOT / f"docs/guide/{name}.md").read_text()
+@pytest.mark.parametrize("language", ["go", "java"])
+def test_the_guide_shows_the_programs_that_the_tests_run(language: str) -> None:
+    page = (ROOT / "docs/guide/grpc.md").read_text()
     sources = "".join(path.read_text() for path in sorted((EXAMPLES / language).rglob(f"*.{language}")))
     blocks = re.findall(rf"^```{language}\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
     assert blocks

@@ -113,6 +113,8 @@ class Expirer:
                 yield WorkItem(WorkKey(WorkKind.RETENTION, location), partial(self._delete, location, expired), inputs)
 
     async def _delete(self, location: str, expired: Sequence[Manifest]) -> None:
+        if await self._context.trial_guard.is_reserved(location):
+            return
         repository = self._context.repositories.get(location)
         deleter = await repository.run(lambda opened: Deleter(opened.objects))
         has_deleted = False

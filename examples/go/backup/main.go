@@ -42,7 +42,8 @@ func main() {
 
 	// Without a Policy in the request, the snapshot is kept until you delete it, and is not copied.
 	// All attempts have the same request id, so they start one backup at most.
-	request := &quiesce.CreateBackupRequest{Label: "from-go", RequestId: rand.Text()}
+	runID := rand.Text()
+	request := &quiesce.CreateBackupRequest{Label: "run-" + runID, RequestId: runID}
 	job, err := backUp(ctx, backups, request)
 	for attempt := 1; attempt < attempts && status.Code(err) == codes.Unavailable; attempt++ {
 		time.Sleep(5 * time.Second)

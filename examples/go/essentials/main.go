@@ -1,4 +1,4 @@
-// The essential calls of Quiesce. They work while nodes fail. docs/guide/other-languages.md explains the program.
+// The essential calls of Quiesce. They work while nodes fail. docs/guide/grpc.md explains the program.
 //
 // Usage: go run ./essentials NODES COORDINATOR
 // For example: go run ./essentials 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 127.0.0.1:7100

@@ -40,7 +40,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 
 def commands(language: str, *, until: str) -> str:
     """Return the commands with which the guide builds the programs in one language."""
-    page = (ROOT / "docs/guide/other-languages.md").read_text()
+    page = (ROOT / "docs/guide/grpc.md").read_text()
     [block] = re.findall(rf"^```sh\ncd examples/{language}\n(.*?)^{until}", page, re.MULTILINE | re.DOTALL)
     return str(block)
 

@@ -34,7 +34,7 @@ const serverName = "quiesce"
 
 const (
 	roundRobin = `{"loadBalancingConfig": [{"round_robin": {}}]}`
-	// As docs/guide/other-languages.md recommends. It avoids a drained node.
+	// As docs/guide/proxies.md recommends. It avoids a drained node.
 	healthyRoundRobin = `{"loadBalancingConfig": [{"round_robin": {}}], "healthCheckConfig": {"serviceName": "quiesce.v1.Records"}}`
 )
 
