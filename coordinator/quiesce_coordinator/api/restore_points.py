@@ -67,7 +67,7 @@ from quiesce_core.repository.archive.archive_format import (
     list_group_numbers,
 )
 from quiesce_core.repository.archive.window import Timeline, get_snapshot_position
-from quiesce_core.repository.snapshots.name_uses import NameUse, list_name_uses
+from quiesce_core.repository.name_uses import NameUse, list_name_uses
 from quiesce_core.repository.snapshots.names import check_name, list_restore_points
 from quiesce_core.repository.storage.gateway import limit_retries
 from quiesce_core.server.admission import paginate

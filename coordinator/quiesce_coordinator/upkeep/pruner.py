@@ -46,6 +46,7 @@ from quiesce_core.repository.maintenance.archive_upkeep import (
 )
 from quiesce_core.repository.maintenance.garbage import CollectionResult, collect_garbage
 from quiesce_core.repository.maintenance.summary import read_verified_times
+from quiesce_core.repository.name_uses import record_restore_points
 from quiesce_core.repository.removal import (
     RemovalContext,
     build_min_redundancy_check,
@@ -53,7 +54,6 @@ from quiesce_core.repository.removal import (
     read_pin_reasons,
     remove_snapshot,
 )
-from quiesce_core.repository.snapshots.name_uses import record_restore_points
 from quiesce_core.repository.storage.deletion import Deleter
 from quiesce_core.server.calls import get_caller_timeout_s
 from quiesce_core.server.system_cache import share_validation

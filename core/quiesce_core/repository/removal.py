@@ -29,8 +29,8 @@ from quiesce_core.base.paths import is_bucket_address
 from quiesce_core.repository import markers
 from quiesce_core.repository.archive.window import RecoveryWindow, compute_window
 from quiesce_core.repository.markers import Baseline, Pin, PinnedLoss, StoredMarker
+from quiesce_core.repository.name_uses import NameUse, copy_name_uses, record_name_uses
 from quiesce_core.repository.repository import Repository
-from quiesce_core.repository.snapshots.name_uses import NameUse, copy_name_uses, record_name_uses
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.gateway import ReadAbandoned
 from quiesce_core.snapshot.manifest import Manifest, is_snapshot_id

@@ -1738,8 +1738,8 @@ class RestorePoints(base.Blocking[AsyncRestorePoints]):
                 restore point may still be created later.
 
         Example:
-            >>> coordinator.restore_points.create("before-migration").name
-            'before-migration'
+            >>> coordinator.restore_points.create("before-v1.4.2").name
+            'before-v1.4.2'
             >>> _ = coordinator.restore_points.create()  # the latest writes now survive the loss of the cluster
         """
         return self._thread.run(self._async_client.create(name, request_id=request_id))
@@ -1758,9 +1758,9 @@ class RestorePoints(base.Blocking[AsyncRestorePoints]):
             UnknownRepository, RepositoryUnusable: the repository cannot be read.
 
         Example:
-            >>> _ = coordinator.restore_points.create("before-cleanup")
+            >>> _ = coordinator.restore_points.create("before-v1.5.0")
             >>> coordinator.restore_points.list()[-1].name
-            'before-cleanup'
+            'before-v1.5.0'
         """
         return self._thread.run(self._async_client.list(repository, source_cluster=source_cluster))
 

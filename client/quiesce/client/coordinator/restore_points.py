@@ -37,8 +37,8 @@ class AsyncRestorePoints(ServiceClient):
                 restore point may still be created later.
 
         Example:
-            >>> coordinator.restore_points.create("before-migration").name
-            'before-migration'
+            >>> coordinator.restore_points.create("before-v1.4.2").name
+            'before-v1.4.2'
             >>> _ = coordinator.restore_points.create()  # the latest writes now survive the loss of the cluster
         """
         if name is None:
@@ -60,9 +60,9 @@ class AsyncRestorePoints(ServiceClient):
             UnknownRepository, RepositoryUnusable: the repository cannot be read.
 
         Example:
-            >>> _ = coordinator.restore_points.create("before-cleanup")
+            >>> _ = coordinator.restore_points.create("before-v1.5.0")
             >>> coordinator.restore_points.list()[-1].name
-            'before-cleanup'
+            'before-v1.5.0'
         """
         call = rpc.RestorePoints.List(repository=repository, source_cluster=source_cluster)
         pages = await fetch_pages(self._call, call)

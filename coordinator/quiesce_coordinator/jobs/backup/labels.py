@@ -17,7 +17,7 @@ from quiesce_coordinator.repositories.access import Repositories, RepositoryHand
 from quiesce_coordinator.repositories.lineage import LineageChecker
 from quiesce_core.base.event_log import warn_on_error
 from quiesce_core.repository import Repository
-from quiesce_core.repository.snapshots.name_uses import NameUse, list_name_uses, record_name_uses
+from quiesce_core.repository.name_uses import NameUse, list_name_uses, record_name_uses
 from quiesce_core.repository.storage.waiting import limit_repository_wait
 from quiesce_core.snapshot.lineage import Lineage
 
@@ -90,7 +90,8 @@ def _read_uses(label: str, repository: Repository) -> _Reading:
 
 async def _try_run[Result](repository: RepositoryHandle, call: Callable[[Repository], Result]) -> Result | None:
     """Return the result of a call, or None if the repository fails or is slow."""
+    result = None
     with warn_on_error("could not compare the uses of a label", QuiesceError, repository=repository.location):
         async with limit_repository_wait(repository.location, _REPOSITORY_WAIT_S):
-            return await repository.run(call)
-    return None
+            result = await repository.run(call)
+    return result

@@ -34,10 +34,10 @@ from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.window import RecoveryWindow
 from quiesce_core.repository.maintenance.archive_upkeep import fill_holes
 from quiesce_core.repository.maintenance.garbage import WriterRegistration, unlist_objects
+from quiesce_core.repository.name_uses import list_name_uses, record_name_uses
 from quiesce_core.repository.removal import pin_while_reading
 from quiesce_core.repository.repository import Repository, list_snapshot_objects, list_snapshot_tables, open_repository
 from quiesce_core.repository.snapshots.check import Depth, check_repository
-from quiesce_core.repository.snapshots.name_uses import list_name_uses, record_name_uses
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.gateway import ignore_read_guard
 from quiesce_core.repository.storage.link import Channel, get_link

@@ -27,9 +27,9 @@ from quiesce_core.repository.archive.archive import list_archived_timelines
 from quiesce_core.repository.archive.archive_format import ArchivedRestorePoint
 from quiesce_core.repository.archive.lineage_rule import LineageRule, is_cluster_selected_by_id, select_cluster_scope
 from quiesce_core.repository.archive.window import RecoveryBase, RecoveryWindow, Timeline, compute_window
+from quiesce_core.repository.name_uses import NameUse, list_name_uses
 from quiesce_core.repository.removal import has_snapshot
 from quiesce_core.repository.repository import Repository
-from quiesce_core.repository.snapshots.name_uses import NameUse, list_name_uses
 from quiesce_core.snapshot.lineage import (
     Lineage,
     build_id_selector,

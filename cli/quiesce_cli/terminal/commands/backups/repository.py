@@ -52,9 +52,9 @@ from quiesce_core.repository.keys.kit_file import RecoveryKit
 from quiesce_core.repository.maintenance.archive_upkeep import copy_archive, fill_holes
 from quiesce_core.repository.maintenance.copying import SNAPSHOT_ERRORS, copy_snapshot, open_copy_target
 from quiesce_core.repository.maintenance.recovery_kit import format_write_command, has_current_master_keys
+from quiesce_core.repository.name_uses import copy_name_uses
 from quiesce_core.repository.removal import copy_baselines
 from quiesce_core.repository.repository import compute_lock_end_ms
-from quiesce_core.repository.snapshots.name_uses import copy_name_uses
 from quiesce_core.repository.snapshots.names import find_snapshot
 from quiesce_core.repository.storage.format_file import MAX_LOCK_DAYS
 from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE, Protection

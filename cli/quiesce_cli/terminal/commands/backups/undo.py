@@ -74,7 +74,7 @@ def undo_statement(
 ) -> None:
     """Revert statements or a whole migration while keeping all later changes.
 
-    $ quiesce undo --since before-migration --user migrator --database shop
+    $ quiesce undo --since before-v1.4.2 --user migrator --database shop
 
     STATEMENT is an id from `quiesce history`. To revert everything that a script did, use --since and --user instead.
     With a name after --since, --database alone reverts the statements of all users.
