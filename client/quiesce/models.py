@@ -10,26 +10,24 @@ from typing import Literal
 
 from quiesce.records import RID
 from quiesce.rpc.conversion import Model
-from quiesce.v1 import (
-    audit_pb2,
-    backup_job_pb2,
-    backups_pb2,
-    changes_pb2,
-    drill_job_pb2,
-    history_pb2,
-    jobs_pb2,
-    node_pb2,
-    orientdb_files_pb2,
-    policies_pb2,
-    recoveries_pb2,
-    recovery_job_pb2,
-    recovery_target_pb2,
-    retention_pb2,
-    snapshot_records_pb2,
-    snapshots_pb2,
-    standby_pb2,
-    users_pb2,
-)
+from quiesce.v1 import audit_pb2
+from quiesce.v1 import backup_job_pb2
+from quiesce.v1 import backups_pb2
+from quiesce.v1 import changes_pb2
+from quiesce.v1 import drill_job_pb2
+from quiesce.v1 import history_pb2
+from quiesce.v1 import jobs_pb2
+from quiesce.v1 import node_pb2
+from quiesce.v1 import orientdb_files_pb2
+from quiesce.v1 import policies_pb2
+from quiesce.v1 import recoveries_pb2
+from quiesce.v1 import recovery_job_pb2
+from quiesce.v1 import recovery_target_pb2
+from quiesce.v1 import retention_pb2
+from quiesce.v1 import snapshot_records_pb2
+from quiesce.v1 import snapshots_pb2
+from quiesce.v1 import standby_pb2
+from quiesce.v1 import users_pb2
 
 
 class ApplyRetentionResponse(Model[retention_pb2.ApplyRetentionResponse], message=retention_pb2.ApplyRetentionResponse):
@@ -121,7 +119,7 @@ class AuditEntry(Model[audit_pb2.AuditEntry], message=audit_pb2.AuditEntry):
             chain.
     """
 
-    chain: Literal["unspecified", "calls", "access", "overflow", "anonymous"]
+    chain: Literal['unspecified', 'calls', 'access', 'overflow', 'anonymous']
     number: int
     previous_hash: str
     time: datetime | None
@@ -196,7 +194,7 @@ class BackupReport(Model[backup_job_pb2.BackupReport], message=backup_job_pb2.Ba
     """
 
     request: CreateBackupRequest | None
-    trigger: Literal["unspecified", "request", "schedule", "coordinator"]
+    trigger: Literal['unspecified', 'request', 'schedule', 'coordinator']
     node_id: int
     epoch: int
     drained: bool
@@ -207,7 +205,7 @@ class BackupReport(Model[backup_job_pb2.BackupReport], message=backup_job_pb2.Ba
     diverged_nodes: list[int]
     failed_nodes: list[int]
     failed_attempts: int
-    publication: Literal["unspecified", "in doubt", "done"]
+    publication: Literal['unspecified', 'in doubt', 'done']
     reread_reason: str
     data_bytes: int
     uploaded_bytes: int
@@ -379,7 +377,7 @@ class CreateBackupRequest(Model[backup_job_pb2.CreateBackupRequest], message=bac
     node_id: int
     lease: timedelta
     rate_limit: int
-    drain: Literal["unspecified", "auto", "always", "never"]
+    drain: Literal['unspecified', 'auto', 'always', 'never']
     cluster_id: str
     create_repository: bool
     full: bool
@@ -556,7 +554,7 @@ class FileProgress(Model[orientdb_files_pb2.FileProgress], message=orientdb_file
         total: ``int``. For an export, this is an estimate.
     """
 
-    step: Literal["unspecified", "survey", "check", "write"]
+    step: Literal['unspecified', 'survey', 'check', 'write']
     done: int
     total: int
 
@@ -627,9 +625,7 @@ class ImportResponse(Model[orientdb_files_pb2.ImportResponse], message=orientdb_
     report: str | None
 
 
-class ImportSkippedRecord(
-    Model[orientdb_files_pb2.ImportSkippedRecord], message=orientdb_files_pb2.ImportSkippedRecord
-):
+class ImportSkippedRecord(Model[orientdb_files_pb2.ImportSkippedRecord], message=orientdb_files_pb2.ImportSkippedRecord):
     """A record was skipped, because it cannot be imported.
 
     Attributes:
@@ -678,9 +674,9 @@ class Job(Model[jobs_pb2.Job], message=jobs_pb2.Job):
     """
 
     id: str
-    state: Literal["unspecified", "queued", "running", "succeeded", "failed", "cancelled"]
+    state: Literal['unspecified', 'queued', 'running', 'succeeded', 'failed', 'cancelled']
     step: str
-    kind: Literal["unspecified", "backup", "recovery", "drill"]
+    kind: Literal['unspecified', 'backup', 'recovery', 'drill']
     repository: str
     snapshot_id: str
     started: datetime | None
@@ -965,10 +961,8 @@ class NodeStatus(Model[node_pb2.NodeStatus], message=node_pb2.NodeStatus):
     node_id: int
     cluster_id: str
     address: str
-    role: Literal["unspecified", "follower", "candidate", "leader"]
-    serving: Literal[
-        "unspecified", "serving", "draining", "drained", "catching up", "awaiting restore", "not ready", "backups only"
-    ]
+    role: Literal['unspecified', 'follower', 'candidate', 'leader']
+    serving: Literal['unspecified', 'serving', 'draining', 'drained', 'catching up', 'awaiting restore', 'not ready', 'backups only']
     term: int
     leader_id: int
     commit_index: int
@@ -1136,18 +1130,7 @@ class PlannedRecord(Model[recovery_job_pb2.PlannedRecord], message=recovery_job_
 
     id: RID | None
     class_name: str
-    action: Literal[
-        "unspecified",
-        "put back",
-        "overwrite",
-        "relink",
-        "skip",
-        "omit",
-        "conflict",
-        "revert",
-        "delete",
-        "written since",
-    ]
+    action: Literal['unspecified', 'put back', 'overwrite', 'relink', 'skip', 'omit', 'conflict', 'revert', 'delete', 'written since']
     detail: str
     fields: list[FieldChange]
     more_fields: int
@@ -1164,18 +1147,7 @@ class PlannedSchemaChange(Model[recovery_job_pb2.PlannedSchemaChange], message=r
     """
 
     description: str
-    action: Literal[
-        "unspecified",
-        "put back",
-        "overwrite",
-        "relink",
-        "skip",
-        "omit",
-        "conflict",
-        "revert",
-        "delete",
-        "written since",
-    ]
+    action: Literal['unspecified', 'put back', 'overwrite', 'relink', 'skip', 'omit', 'conflict', 'revert', 'delete', 'written since']
     detail: str
 
 
@@ -1229,7 +1201,7 @@ class Policy(Model[policies_pb2.Policy], message=policies_pb2.Policy):
     lease: timedelta
     retention: RetentionRules | None
     drill: Drill | None
-    drain: Literal["unspecified", "auto", "always", "never"]
+    drain: Literal['unspecified', 'auto', 'always', 'never']
     copy_to: list[str]
     assertions: list[Assertion]
     continuous: timedelta
@@ -1261,7 +1233,7 @@ class PolicyChange(Model[policies_pb2.PolicyChange], message=policies_pb2.Policy
             needs `confirm`.
     """
 
-    action: Literal["unspecified", "created", "changed", "unchanged"]
+    action: Literal['unspecified', 'created', 'changed', 'unchanged']
     policy: Policy | None
     previous: PolicySpec | None
     loss: str
@@ -1348,7 +1320,7 @@ class PolicySpec(Model[policies_pb2.PolicySpec], message=policies_pb2.PolicySpec
     lease: timedelta
     retention: RetentionRules | None
     drill: Drill | None
-    drain: Literal["unspecified", "auto", "always", "never"]
+    drain: Literal['unspecified', 'auto', 'always', 'never']
     copy_to: list[str]
     assertions: list[Assertion]
     continuous: timedelta
@@ -1446,7 +1418,7 @@ class RecordVersion(Model[history_pb2.RecordVersion], message=history_pb2.Record
             numbers.
     """
 
-    event: Literal["unspecified", "found", "created", "updated", "deleted"]
+    event: Literal['unspecified', 'found', 'created', 'updated', 'deleted']
     position: str | None
     time: datetime | None
     statement_id: str
@@ -1505,7 +1477,7 @@ class RecoverRequest(Model[recovery_job_pb2.RecoverRequest], message=recovery_jo
     replace: bool
     selection: RecoverySelection | None
     undo: UndoSelection | None
-    on_conflict: Literal["unspecified", "fail", "skip", "overwrite"]
+    on_conflict: Literal['unspecified', 'fail', 'skip', 'overwrite']
     allow_steps: bool
     force: bool
     dry_run: bool
@@ -1723,7 +1695,7 @@ class Replication(Model[changes_pb2.Replication], message=changes_pb2.Replicatio
             Lists up to 20, from the preceding hour.
     """
 
-    role: Literal["unspecified", "primary", "standby", "demoted"]
+    role: Literal['unspecified', 'primary', 'standby', 'demoted']
     source: StandbySource | None
     cursor: ArchiveCursor | None
     demoted_at: str | None
@@ -2023,7 +1995,7 @@ class RestoreProgress(Model[node_pb2.RestoreProgress], message=node_pb2.RestoreP
     records: int
     index_entries: int
     done: bool
-    step: Literal["unspecified", "load", "index", "check", "copy"]
+    step: Literal['unspecified', 'load', 'index', 'check', 'copy']
     records_checked: int
     repository_wait: RepositoryWait | None
     failure: str
@@ -2109,8 +2081,8 @@ class Schedule(Model[policies_pb2.Schedule], message=policies_pb2.Schedule):
     every: timedelta | None
     zone: str
     jitter: timedelta
-    overlap: Literal["unspecified", "skip", "wait", "cancel"]
-    missed: Literal["unspecified", "run once", "skip"]
+    overlap: Literal['unspecified', 'skip', 'wait', 'cancel']
+    missed: Literal['unspecified', 'run once', 'skip']
     retries: int | None
     retry_pause: timedelta
 
@@ -2291,7 +2263,7 @@ class SpaceHolder(Model[node_pb2.SpaceHolder], message=node_pb2.SpaceHolder):
         bytes: ``int``. The approximate number of bytes held. Several holders may share the same bytes.
     """
 
-    kind: Literal["unspecified", "view", "backup", "state transfer"]
+    kind: Literal['unspecified', 'view', 'backup', 'state transfer']
     name: str
     age: timedelta
     bytes: int
@@ -2326,9 +2298,7 @@ class StateChange(Model[node_pb2.StateChange], message=node_pb2.StateChange):
         reason: ``str``.
     """
 
-    state: Literal[
-        "unspecified", "serving", "draining", "drained", "catching up", "awaiting restore", "not ready", "backups only"
-    ]
+    state: Literal['unspecified', 'serving', 'draining', 'drained', 'catching up', 'awaiting restore', 'not ready', 'backups only']
     at: datetime | None
     reason: str
 
@@ -2579,20 +2549,7 @@ class User(Model[users_pb2.User], message=users_pb2.User):
     """
 
     name: str
-    roles: list[
-        Literal[
-            "unspecified",
-            "reader",
-            "writer",
-            "developer",
-            "monitor",
-            "backup",
-            "operator",
-            "admin",
-            "purger",
-            "auditor",
-        ]
-    ]
+    roles: list[Literal['unspecified', 'reader', 'writer', 'developer', 'monitor', 'backup', 'operator', 'admin', 'purger', 'auditor']]
     databases: list[str]
     locked: bool
     created: datetime | None

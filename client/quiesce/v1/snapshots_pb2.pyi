@@ -449,7 +449,7 @@ class GetSnapshotRequest(_message.Message):
     snapshot_id: _builtins.str
     """A snapshot id, or `latest` for the newest snapshot that contains all databases of a cluster. This and all other
     requests also accept a short id, which is at least four characters from the start of the id or of its random part,
-    and a label that only one snapshot has.
+    and a label that was used only once.
     """
     source_cluster: _builtins.str
     """The name, id or id prefix of the snapshot's cluster. Required with `latest` if the repository contains several

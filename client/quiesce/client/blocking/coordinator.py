@@ -379,7 +379,7 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
         Raises:
             UnknownSnapshot, OutsideRecoveryWindow: the snapshot does not exist, or `at` is outside the recovery window.
             SeveralClusters: `latest` is ambiguous, because the repository contains snapshots of several lineages.
-            AmbiguousLabel: several snapshots have the label.
+            AmbiguousLabel: the label was used more than once.
 
         Example:
             >>> coordinator.snapshots.get("latest").records

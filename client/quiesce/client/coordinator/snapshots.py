@@ -74,7 +74,7 @@ class AsyncSnapshots(ServiceClient):
         Raises:
             UnknownSnapshot, OutsideRecoveryWindow: the snapshot does not exist, or `at` is outside the recovery window.
             SeveralClusters: `latest` is ambiguous, because the repository contains snapshots of several lineages.
-            AmbiguousLabel: several snapshots have the label.
+            AmbiguousLabel: the label was used more than once.
 
         Example:
             >>> coordinator.snapshots.get("latest").records
