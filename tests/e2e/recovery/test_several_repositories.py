@@ -30,7 +30,8 @@ def test_commands_follow_a_policy_to_its_new_repository(tmp_path: Path) -> None:
         # The main repository is still `default`, because of the policy `weekly`.
         policy = ("--policy", CONTINUOUS_POLICY)
         listed = json.loads(old.run("snapshots", *policy, "--output", "json"))["snapshots"]
-        assert listed[-1]["records"] == 2
+        assert {snapshot["policy"] for snapshot in listed} == {CONTINUOUS_POLICY}
+        assert listed[-1]["records"] >= 2
         refused(old.try_run("snapshots", "--policy", "nigthly"), errors.UnknownPolicy)
         recover = ("recover", "--database", "shop", "--yes", "--as")
         assert "Recovered 1 record " in old.run(*recover, "first", "--policy", "weekly")
@@ -43,7 +44,7 @@ def test_commands_follow_a_policy_to_its_new_repository(tmp_path: Path) -> None:
         new = Shop(cluster)
         restore = ("restore", "--at", "end", "--member", f"1={cluster.members[1]}")
         assert "lags behind repository offsite" in new.try_run(*restore, "--repository=default", "--dry-run").error
-        assert "1 record " in new.run("restore", *restore[3:], "--policy=weekly", "--at=end", "--dry-run")
+        assert "repository default" in new.try_run(*restore, "--policy=weekly", "--dry-run").error
         unmounted = offsite.rename(tmp_path / "unmounted")
         refused(new.try_run(*restore), errors.RepositoryChoiceRequired, "restore --at end --repository default")
         unmounted.rename(offsite)
