@@ -50,7 +50,6 @@ OPTIONS_BY_ARGUMENT = {
 }
 _ARGUMENT = re.compile(rf'({"|".join(OPTIONS_BY_ARGUMENT)})=(?:True|"([^"`\s]+)")?')
 _ARGUMENT_LIST = re.compile(rf"`{_ARGUMENT.pattern}(?:, {_ARGUMENT.pattern})*`")
-_CLUSTER_CHOICE = re.compile(r'(^|, or )`source_cluster="([^"`]+)"`')
 
 
 def translate_arguments(message: str) -> str:
@@ -58,15 +57,16 @@ def translate_arguments(message: str) -> str:
     return _ARGUMENT_LIST.sub(lambda match: _ARGUMENT.sub(_format_option, match[0].replace(", ", " ")), message)
 
 
-def format_cluster_choices(choices: str, arguments: Sequence[str]) -> str:
-    """Replace each choice that consists of a `source_cluster=` with the user's command line for that cluster."""
-    option = OPTIONS_BY_ARGUMENT["source_cluster"]
+def format_choices(choices: str, argument: str, words: Sequence[str]) -> str:
+    """Replace each choice that consists of a value for `argument` with the user's command line, using that value."""
+    option = OPTIONS_BY_ARGUMENT[argument]
+    choice = re.compile(rf'(^|, or )`{argument}="([^"`]+)"`')
     kept = [
         word
-        for previous, word in zip(["", *arguments], arguments, strict=False)
+        for previous, word in zip(["", *words], words, strict=False)
         if option not in (previous, word.partition("=")[0])
     ]
-    return _CLUSTER_CHOICE.sub(lambda match: f"{match[1]}`{shlex.join(['quiesce', *kept, option, match[2]])}`", choices)
+    return choice.sub(lambda match: f"{match[1]}`{shlex.join(['quiesce', *kept, option, match[2]])}`", choices)
 
 
 def _format_option(match: re.Match[str]) -> str:

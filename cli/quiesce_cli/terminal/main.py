@@ -10,7 +10,7 @@ from typing import Any
 import click
 from click.shell_completion import CompletionItem, add_completion_class
 
-from quiesce_cli.option_names import format_cluster_choices
+from quiesce_cli.option_names import format_choices
 from quiesce_cli.terminal.commands.completion import COMPLETION_CLASSES
 from quiesce_cli.terminal.encodings import TEXT
 from quiesce_cli.terminal.options import (
@@ -271,12 +271,16 @@ def run(arguments: Sequence[str] | None = None) -> int:
         return EXIT_INTERRUPTED
     except Exception as error:
         # Imported here, because the import takes 60 ms, and `quiesce --help` and tab completion must be fast.
-        from quiesce.errors import QuiesceError, SeveralClusters
+        from quiesce.errors import QuiesceError, RepositoryChoiceRequired, SeveralClusters
 
         if not isinstance(error, QuiesceError):
             raise
         if isinstance(error, SeveralClusters) and _accepts_source_cluster(words):
-            output.print_error(error.with_fields(clusters=format_cluster_choices(error.fields["clusters"], words)))
+            output.print_error(
+                error.with_fields(clusters=format_choices(error.fields["clusters"], "source_cluster", words))
+            )
+        elif isinstance(error, RepositoryChoiceRequired):
+            output.print_error(error.with_fields(choices=format_choices(error.fields["choices"], "repository", words)))
         else:
             output.print_error(error)
         return error.exit_code

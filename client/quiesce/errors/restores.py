@@ -33,7 +33,7 @@ class RepositoryChoiceRequired(NotApplied, status=Status.FAILED_PRECONDITION):
 
     template = (
         "Nothing was restored, because repository {repository} may contain newer data, but cannot be used. {cause} To "
-        "restore without that data, choose {choices}. Keep any other options."
+        "restore without that data, choose {choices}."
     )
 
 

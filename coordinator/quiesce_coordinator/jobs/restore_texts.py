@@ -3,11 +3,11 @@
 They are separate from restore.py, because `quiesce status` needs them and must not import the repository code.
 """
 
+import shlex
 from collections.abc import Collection
 
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.node_pb2 import RestoreNodeRequest
-from quiesce_core.snapshot.restore_command import format_restore
 
 
 def describe_partial_cluster(finished_ids: Collection[int], member_count: int) -> str:
@@ -24,7 +24,21 @@ def describe_partial_cluster(finished_ids: Collection[int], member_count: int) -
 
 def format_finish_command(request: RestoreNodeRequest) -> str:
     """Return the `quiesce restore` command that repeats `request` on the remaining nodes."""
-    selection = [request.snapshot_id]
+    words = ["quiesce", "restore", request.snapshot_id]
     if until := ChangePosition.from_until(request):
-        selection += ["--at", str(until)]
-    return format_restore(selection, request.repository_name, request.exclusions, standby=request.HasField("standby"))
+        words += ["--at", str(until)]
+    if request.repository_name:
+        words += ["--repository", request.repository_name]
+    for name in request.exclusions.databases:
+        words += ["--without-database", name]
+    for name in request.exclusions.indexes:
+        words += ["--without-index", name]
+    if request.exclusions.staging:
+        words.append("--staging")
+    elif request.exclusions.users:
+        words.append("--without-users")
+    if request.exclusions.revocations:
+        words.append("--without-revocations")
+    if request.HasField("standby"):
+        words.append("--standby")
+    return shlex.join(words)

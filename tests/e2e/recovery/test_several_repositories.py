@@ -46,6 +46,8 @@ def test_commands_follow_a_policy_to_its_new_repository(tmp_path: Path) -> None:
         assert "lags behind repository offsite" in new.try_run(*restore, "--repository=default", "--dry-run").error
         assert "repository default" in new.try_run(*restore, "--policy=weekly", "--dry-run").error
         unmounted = offsite.rename(tmp_path / "unmounted")
-        refused(new.try_run(*restore), errors.RepositoryChoiceRequired, "restore --at end --repository default")
+        refused(
+            new.try_run(*restore), errors.RepositoryChoiceRequired, f"quiesce {' '.join(restore)} --repository default"
+        )
         unmounted.rename(offsite)
         assert "database `shop`: 4 records" in new.run(*restore)

@@ -59,10 +59,6 @@ from quiesce_core.snapshot.manifest import LATEST, Manifest
 from quiesce_core.snapshot.short_ids import is_short_snapshot_id
 
 
-def _format_repository_argument(name: str) -> str:
-    return f'`repository="{name}"`'
-
-
 @dataclass(frozen=True, slots=True)
 class PointRequest:
     """What a user asks for, and what is known about the caller.
@@ -78,7 +74,6 @@ class PointRequest:
         follows_source: `latest` may be a snapshot that an ancestor took after the calling cluster was restored from it.
         is_visible: see `resolve_name`.
         live_log, on_wait: see `resolve_target`.
-        format_choice: returns, for an error, how the user repeats the request with the repository of a given name.
     """
 
     name: str = LATEST
@@ -92,7 +87,6 @@ class PointRequest:
     is_visible: SnapshotFilter = accept_any_snapshot
     live_log: tuple[str, ChangeLogStatus] | None = None
     on_wait: Callable[[str], None] | None = None
-    format_choice: Callable[[str], str] = _format_repository_argument
 
     @property
     def target_kind(self) -> str | None:
@@ -129,7 +123,7 @@ def choose_point(repositories: Mapping[str, RepositorySource], request: PointReq
     copies, failures = open_copies(repositories, required_name)
     if failures and not required_name:
         name, failure = next(iter(failures.items()))
-        raise _build_choice_error(request, name, failure, [copy for copy in copies if copy.window.manifests])
+        raise _build_choice_error(name, failure, [copy for copy in copies if copy.window.manifests])
 
     candidates = _select_policy_copies(copies[:1] if required_name else copies, request.policy)
     try:
@@ -197,7 +191,7 @@ def _choose_among(copies: Sequence[RepositoryCopy], request: PointRequest) -> tu
     if request.target_kind == "end":
         for copy, cause in errors.items():
             if find_newer_copy(best, [copy], answers[best].snapshot, with_descendants=False):
-                raise _build_choice_error(request, copy.name, cause, list(answers))
+                raise _build_choice_error(copy.name, cause, list(answers))
     return best, answers[best]
 
 
@@ -324,13 +318,11 @@ def _rank_answer(copy: RepositoryCopy, snapshot: Manifest) -> tuple[bool, Change
     return is_intact, copy.find_end(snapshot.timeline_id), snapshot.user_table is not None
 
 
-def _build_choice_error(
-    request: PointRequest, name: str, cause: QuiesceError, usable: Sequence[RepositoryCopy]
-) -> QuiesceError:
+def _build_choice_error(name: str, cause: QuiesceError, usable: Sequence[RepositoryCopy]) -> QuiesceError:
     """Build the refusal to do without the repository `name`. If there is no other choice, return its own error."""
     if not usable:
         return cause
-    choices = ", or ".join(f"{request.format_choice(copy.name)} (up to {format_time(copy.end_ms)})" for copy in usable)
+    choices = ", or ".join(f'`repository="{copy.name}"` (up to {format_time(copy.end_ms)})' for copy in usable)
     return RepositoryChoiceRequired(repository=name, cause=cause.message(), choices=choices)
 
 

@@ -7,7 +7,6 @@ decision is made once for all nodes, because the replicas must be identical. Pla
 import copy
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
-from functools import partial
 
 import msgspec
 
@@ -22,8 +21,8 @@ from quiesce.errors import (
     UnknownSnapshot,
 )
 from quiesce.limits import REVOKED_ACCESS_BYTES
-from quiesce.records.changes import ChangePosition, format_statement_id
-from quiesce.text import format_exact_time, format_time
+from quiesce.records.changes import ChangePosition
+from quiesce.text import format_time
 from quiesce.v1.node_pb2 import NodeStatus, RestoreExclusions, RestoreNodeRequest, RestorePlan, RevokedAccess
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce.v1.snapshots_pb2 import RestoreSnapshotRequest
@@ -36,7 +35,6 @@ from quiesce_core.repository.snapshots.revocations import find_revoked_access
 from quiesce_core.repository.snapshots.targets import resolve_target
 from quiesce_core.snapshot.manifest import LATEST, Manifest, PolicyDocument, encode_manifest
 from quiesce_core.snapshot.origin import build_origin
-from quiesce_core.snapshot.restore_command import format_restore
 
 _END = RecoveryTarget(end=True)
 # Nodes that support only a lower level ignore `RestoreExclusions.revoked_access`.
@@ -152,30 +150,7 @@ def build_point_request(request: RestoreSnapshotRequest, on_wait: Callable[[str]
         request.policy,
         request.repository,
         on_wait=on_wait,
-        format_choice=partial(_format_command, request),
     )
-
-
-def _format_command(request: RestoreSnapshotRequest, repository_name: str) -> str:
-    """Return the command that repeats a request with one repository."""
-    selection = [] if request.snapshot_id == LATEST and request.HasField("at") else [request.snapshot_id]
-    target = request.at
-    match target.WhichOneof("kind"):
-        case "time_ms":
-            selection += ["--at", format_exact_time(target.time_ms)]
-        case "position":
-            selection += ["--at", str(ChangePosition.from_message(target.position))]
-        case "name" | "end":
-            selection += ["--at", target.name or "end"]
-        case "before_statement":
-            selection += ["--before", format_statement_id(target.before_statement)]
-    if request.policy:
-        selection += ["--policy", request.policy]
-    if request.source_cluster:
-        selection += ["--source-cluster", request.source_cluster]
-    exclusions = copy.deepcopy(request.exclusions)
-    exclusions.staging |= request.staging
-    return f"`{format_restore(selection, repository_name, exclusions, standby=request.standby)}`"
 
 
 def plan_snapshot_restore(

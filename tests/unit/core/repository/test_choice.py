@@ -1,7 +1,6 @@
 """Which repository and recovery point a request means, if there are several repositories or policies."""
 
 import re
-import shlex
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -16,6 +15,7 @@ from quiesce.records.recovery_target import parse_target
 from quiesce.v1.node_pb2 import RestoreNodeRequest
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce.v1.snapshots_pb2 import RestoreSnapshotRequest
+from quiesce_cli.option_names import format_choices
 from quiesce_cli.terminal.main import run
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive.promotions import PromotionMarker, PromotionMarkers
@@ -162,12 +162,11 @@ def test_unreadable_repository_is_refused_with_a_command_for_each_other_one(
         set_store_timeouts(monkeypatch, comparison_s=0.5)
     try:
         with pytest.raises(errors.RepositoryChoiceRequired, match="vault may contain newer data") as raised:
-            plan(moved | {"vault": vault}, at=END, source_cluster="shop", staging=True)
+            plan(moved | {"vault": vault}, at=END)
     finally:
         released.set()
-    assert [shlex.split(command) for command in re.findall("`quiesce (.*?)`", raised.value.fields["choices"])] == [
-        ["restore", "--at", "end", "--source-cluster", "shop", "--repository", name, "--staging"] for name in moved
-    ]
+    choices = format_choices(raised.value.fields["choices"], "repository", ["restore", "--at", "end"])
+    assert re.findall("`(.*?)`", choices) == [f"quiesce restore --at end --repository {name}" for name in moved]
     assert plan(moved | {"vault": vault}, at=END, repository="offsite").until == ChangePosition(50)
 
 
