@@ -89,7 +89,7 @@ def check_recovered_cluster(site: HelmSite) -> None:
         assert read_databases(client) == written
     site.alarm_receiver.heartbeats.clear()
     # Otherwise, a restore so soon after the first one would ask whether that was only a trial.
-    site.run("snapshots", "hand-over", "--source-cluster", NAME, "--yes")
+    site.run("snapshots", "hand-over", "--source-cluster", NAME, "--repository", "offsite", "--yes")
     expected = write_and_back_up(site, 201)
     until(lambda: site.alarm_receiver.heartbeats, 30, "the kit has brought the heartbeat back")
     assert all(daemon.running for daemon in site.daemons)

@@ -44,7 +44,7 @@ def check_recovered_cluster(production: Production, *host_numbers: int) -> None:
         write_person(client, 200)
     production.restart()
     # Otherwise, a restore so soon after the first one would ask whether that was only a trial.
-    production.run("snapshots", "hand-over", "--source-cluster", NAME, "--yes")
+    production.run("snapshots", "hand-over", "--source-cluster", NAME, "--repository", "offsite", "--yes")
     expected = write_and_back_up(production, 201, *host_numbers)
     assert all(daemon.running for daemon in production.daemons)
     production.run("repository", "check", "--snapshot", "latest")
