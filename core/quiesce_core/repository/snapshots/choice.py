@@ -7,7 +7,7 @@ instead (docs/decisions/0125-a-target-becomes-one-position.md).
 """
 
 import contextlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from quiesce.errors import (
@@ -35,6 +35,7 @@ from quiesce_core.repository.archive.lineage_rule import (
     select_cluster_scope,
 )
 from quiesce_core.repository.archive.window import RecoveryWindow
+from quiesce_core.repository.name_uses import list_name_uses
 from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.snapshots.copies import (
     NewerCopy,
@@ -188,6 +189,8 @@ def _choose_among(copies: Sequence[RepositoryCopy], request: PointRequest) -> tu
         answers = {copy: chosen for copy, chosen in answers.items() if _get_position(chosen) == first}
 
     best = max(answers, key=lambda copy: _rank_answer(copy, answers[copy].snapshot))
+    if request.name != LATEST and answers[best].snapshot.label == request.name:
+        _check_former_label_uses(errors, answers[best].snapshot, request)
     if request.target_kind == "end":
         for copy, cause in errors.items():
             if find_newer_copy(best, [copy], answers[best].snapshot, with_descendants=False):
@@ -305,6 +308,17 @@ def _check_agreement(
     if is_restore_point and any(chosen.point is not None for chosen in answers.values()):
         raise AmbiguousRestorePoint(name=request.name, matches=matches)
     raise AmbiguousLabel(label=request.name, count=len(descriptions), matches=matches)
+
+
+def _check_former_label_uses(copies: Iterable[RepositoryCopy], snapshot: Manifest, request: PointRequest) -> None:
+    """Raise AmbiguousLabel if one of these repositories remembers another use of the label of the snapshot."""
+    for copy in copies:
+        for use in list_name_uses(copy.repository, snapshot.label):
+            is_selected = not request.source_cluster or use.cluster_id in ("", snapshot.cluster_id)
+            is_visible = use.snapshot is None or request.is_visible(use.snapshot)
+            if use.id != snapshot.snapshot_id and is_selected and is_visible:
+                matches = f"{snapshot.snapshot_id}, {use.id} (recorded in repository {copy.name})"
+                raise AmbiguousLabel(label=snapshot.label, count=2, matches=matches)
 
 
 def _get_position(chosen: ChosenPoint) -> ChangePosition:

@@ -19,6 +19,7 @@ from quiesce_cli.option_names import format_choices
 from quiesce_cli.terminal.main import run
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive.promotions import PromotionMarker, PromotionMarkers
+from quiesce_core.repository.removal import remove_for_operator
 from quiesce_core.repository.snapshots.choice import PointRequest, choose_point
 from quiesce_core.repository.snapshots.restore_plan import PlannedRestore, plan_restore
 from quiesce_core.repository.storage.storage import format_manifest_name
@@ -174,6 +175,9 @@ def test_label_with_two_meanings_is_ambiguous(repositories: Repositories) -> Non
     back_up(repositories["default"], 1, 1, label="before")
     back_up(repositories["offsite"], 2, 2, label="before")
     with pytest.raises(errors.AmbiguousLabel, match=r"shop-1 .* shop-2 "):
+        choose(repositories, "before")
+    remove_for_operator(repositories["default"], "shop-1", force=True, now_ms=START_MS)
+    with pytest.raises(errors.AmbiguousLabel, match=r"shop-1 \(recorded in repository default"):
         choose(repositories, "before")
 
 
