@@ -111,6 +111,28 @@ def get_contexts_path() -> Path:
     return directory / "quiesce" / "contexts.json"
 
 
+def get_unselected_context_path() -> Path:
+    """Return the path of the file for `read_unselected_context`. Version 0.7.0 rejects a field in the contexts file."""
+    return get_contexts_path().with_name("unselected-context")
+
+
+def read_unselected_context() -> str | None:
+    """Return the staging or standby context that `quiesce init` has added since the user last selected a context.
+
+    While there is one, a command without `--context` can mean either that cluster or the current one.
+
+    Raises:
+        FileUnusable: the file cannot be read.
+    """
+    file = get_unselected_context_path()
+    try:
+        return file.read_text(encoding="utf-8", errors="replace").strip()
+    except FileNotFoundError, NotADirectoryError:
+        return None
+    except OSError as error:
+        raise _build_file_error(file, error.strerror or str(error)) from None
+
+
 def read_contexts() -> Contexts:
     """Read the contexts file. If it does not exist, only the built-in `local` context is available.
 

@@ -1589,6 +1589,8 @@ class RecoveryTarget(Model[recovery_target_pb2.RecoveryTarget], message=recovery
         name: ``str | None``. The state at the restore point with this name.
         relative: ``bool``. `time` was computed from the current time, as for "10 minutes ago". If a restore with such a
             target is repeated after an interruption, it keeps the recovery point of its first attempt.
+        preferred_name: ``str``. With `time`: the user's text, if it is also a valid name. A restore point with this
+            name replaces the time.
     """
 
     time: datetime | None
@@ -1597,6 +1599,7 @@ class RecoveryTarget(Model[recovery_target_pb2.RecoveryTarget], message=recovery
     before_statement: str | None
     name: str | None
     relative: bool
+    preferred_name: str
 
 
 class RefusedRemoval(Model[retention_pb2.RefusedRemoval], message=retention_pb2.RefusedRemoval):
@@ -2481,7 +2484,8 @@ class UndoSelection(Model[recovery_job_pb2.UndoSelection], message=recovery_job_
         since: ``datetime | None``. Selects every statement that wrote at or after this time. Statements are selected in
             full. Requires either `user`, or both a database and an end.
         since_name: ``str``. Selects every write after a restore point, or after a snapshot that is named by its label
-            or id. Requires `user` or a database.
+            or id. Requires `user` or a database. If an end has both a name and a time, the time applies only if nothing
+            has the name.
         until: ``datetime | None``. With `since` or `since_name`: only the statements that had begun by this time.
             Defaults to now.
         until_name: ``str``. Instead of `until`: only the statements that had begun before this restore point or

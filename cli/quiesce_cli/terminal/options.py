@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.shell_completion import CompletionItem
 
-from quiesce.contexts import ClusterContext, find_context_by_address, read_contexts
+from quiesce.contexts import ClusterContext, find_context_by_address, read_contexts, read_unselected_context
 from quiesce.text import MAX_COUNT, parse_duration_ms, parse_rate_bytes, parse_retention_ms
 from quiesce_cli.terminal.output import FORMATS, Output
 from quiesce_core.base.advanced_option import HELP_ALL_KEY
@@ -310,6 +310,7 @@ names_option = partial(click.option, multiple=True, metavar="NAME")
 _CONTEXT_KEY = "quiesce.context"
 _EXPLICIT_ADDRESS_KEY = "quiesce.given."
 _ADDRESS_SOURCE_KEY = "quiesce.source."
+_UNSELECTED_CONTEXT_KEY = "quiesce.unselected_context"
 _NO_ADDRESS_KEY = "quiesce.unused"
 _PREFERS_CA_KEY = "quiesce.prefers_ca_key"
 _TIMEOUT_KEY = "quiesce.timeout"
@@ -326,11 +327,29 @@ def resolve_addresses(ctx: click.Context, option_name: str) -> str:
     if not context_name and (addresses := os.environ.get(f"QUIESCE_{option_name.upper()}")):
         return addresses
     contexts = read_contexts()
-    context_name = context_name or contexts.current_name
+    if not context_name:
+        context_name = contexts.current_name
+        ctx.meta[_UNSELECTED_CONTEXT_KEY] = read_unselected_context()
     context = contexts.find(context_name)
     addresses = str(getattr(context, option_name))
     ctx.meta[_ADDRESS_SOURCE_KEY + addresses] = (context_name, context)
     return addresses
+
+
+def check_cluster_is_meant(addresses: str) -> None:
+    """Check that the running command may change the cluster at `addresses`, a result of `resolve_addresses`.
+
+    Raises:
+        ContextRequired: the addresses are only the default, and the user may mean a new staging cluster or standby.
+    """
+    ctx = click.get_current_context(silent=True)
+    meta = {} if ctx is None else ctx.meta
+    added_name = meta.get(_UNSELECTED_CONTEXT_KEY)
+    if added_name is not None and (source := meta.get(_ADDRESS_SOURCE_KEY + addresses)):
+        from quiesce.errors import ContextRequired
+
+        current_name, _ = source
+        raise ContextRequired(current=current_name, added=added_name)
 
 
 def get_selected_context(ctx: click.Context | None = None) -> str:
@@ -526,15 +545,32 @@ class ServerCommand(click.Command):
 class MutatingCommand(click.Command):
     """A command that modifies a cluster. It prints the target cluster first, in case the user meant a different one."""
 
+    def get_target(self, ctx: click.Context) -> str | None:
+        """Return the addresses through which the command makes its changes, or None if these options make none."""
+        return None if ctx.params.get("dry_run") else ctx.params.get("cluster") or ctx.params.get("coordinator")
+
+    def needs_selected_context(self, ctx: click.Context) -> bool:  # noqa: ARG002
+        """Return whether the command could harm a cluster that the user did not mean. See `check_cluster_is_meant`."""
+        return True
+
     def invoke(self, ctx: click.Context) -> Any:
-        """Announce the target cluster and check that it matches the saved context, then run the command."""
-        addresses = ctx.params.get("cluster") or ctx.params.get("coordinator")
-        if addresses and not ctx.params.get("dry_run"):
+        """Announce the target cluster and check that it is the one that the user means, then run the command."""
+        if addresses := self.get_target(ctx):
+            if self.needs_selected_context(ctx):
+                check_cluster_is_meant(addresses)
             name, context = ctx.meta.get(_ADDRESS_SOURCE_KEY + addresses, ("", None))
             ctx.ensure_object(Output).announce_target(name, addresses)
             if context and context.cluster_id:
                 check_context_cluster_id(name, context)
         return super().invoke(ctx)
+
+
+class ProtectingCommand(MutatingCommand):
+    """A command that makes or maintains backups."""
+
+    def needs_selected_context(self, ctx: click.Context) -> bool:  # noqa: ARG002
+        """Return False, because production's backup scripts must go on after `quiesce init --staging`."""
+        return False
 
 
 def _select_context(ctx: click.Context, _param: click.Parameter, value: str | None) -> None:

@@ -20,9 +20,10 @@ from quiesce.client.coordinator.snapshot_records import AsyncServedDatabase, Asy
 from quiesce.durations import NODE_STATUS_TIMEOUT_S
 from quiesce.errors import InvalidDocument, InvalidRequest, NotAllowed, QuiesceError, RequestTooLarge
 from quiesce.limits import STATUS_REQUEST_S, STATUS_ROWS, STATUS_VERTICES
-from quiesce.records.schema import Schema
+from quiesce.records.schema import Schema, load_time_zone
 from quiesce.records.types import EDGE_FIELD_PREFIXES
 from quiesce.sql.rows import RecordRow
+from quiesce.time_parser import parse_time_ms
 from quiesce.v1.conditions_pb2 import HealthReport
 from quiesce.v1.databases_pb2 import Database
 from quiesce_cli.node_report import build_node_reports
@@ -89,6 +90,7 @@ class StatusPage:
             ("GET", "retention"): self._read_retention,
             ("GET", "snapshot"): self._read_snapshot,
             ("GET", "history"): self._read_history,
+            ("GET", "time"): _parse_time,
             ("GET", "databases"): list_databases,
             ("GET", "readable-snapshots"): self._list_readable_snapshots,
             ("GET", "database"): self._show_database,
@@ -251,6 +253,15 @@ class StatusPage:
 
     def _get_snapshot_client(self, request: WebRequest) -> AsyncSnapshotRecords:
         return self._get_coordinator(request).snapshot_records
+
+
+async def _parse_time(request: WebRequest) -> dict[str, Any]:
+    """Parse the `text` of a time field in the browser's time `zone`, so that the page accepts what `--at` accepts."""
+    zone = load_time_zone(request.options.get("zone", "UTC"))
+    try:
+        return {"time_ms": parse_time_ms(request.options.get("text", ""), zone)}
+    except ValueError as error:
+        raise InvalidRequest(detail=str(error)) from None
 
 
 def _build_error_response(status: HTTPStatus, reason: str, message: str) -> Response:

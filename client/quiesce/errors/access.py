@@ -55,6 +55,15 @@ class UnknownUser(NotApplied, status=Status.NOT_FOUND):
     template = "There is no user `{user}`. Run `quiesce users` to list the users."
 
 
+class NotInAuditLog(QuiesceError, status=Status.NOT_FOUND):
+    """A filter of `quiesce users audit` names something that is unknown, so an empty result would mislead."""
+
+    template = (
+        "No successful call in the audit log involves `{name}`, and you can list no {kind} with this name. Check the "
+        "name, or omit the filter."
+    )
+
+
 class UnknownToken(NotApplied, status=Status.NOT_FOUND):
     """The token id does not match exactly one of the user's tokens."""
 

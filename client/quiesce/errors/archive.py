@@ -1,8 +1,9 @@
 """Errors about the archive of changes and its recovery points."""
 
+from quiesce.errors.access import UnknownUser
 from quiesce.errors.backups import RequestIdReused
 from quiesce.errors.base import ExitCode, QuiesceError, Status
-from quiesce.errors.common import DamagedObject, NotApplied, UnknownDatabase
+from quiesce.errors.common import DamagedObject, NotApplied, UnknownClass, UnknownDatabase
 
 
 class OutsideRecoveryWindow(QuiesceError, status=Status.NOT_FOUND):
@@ -149,6 +150,20 @@ class DatabaseNotInHistory(UnknownDatabase):
     )
 
 
+class ClassNotInHistory(UnknownClass):
+    template = (
+        "Database `{database}` has no class `{class_name}` in any snapshot or archived change in repository "
+        "{repository}. Check the name with `quiesce databases show {database:shell}`."
+    )
+
+
+class UserNotInHistory(UnknownUser):
+    template = (
+        "There is no user `{user}` in any snapshot or archived change in repository {repository}. Check the name with "
+        "`quiesce users`, or omit the filter to see who made changes."
+    )
+
+
 class ChangesNotArchived(QuiesceError, status=Status.NOT_FOUND):
     template = (
         "The archive in repository {repository} does not contain {target}: {detail}. Run `quiesce status` to see which "
@@ -226,8 +241,9 @@ class UnknownTarget(QuiesceError, status=Status.NOT_FOUND):
 
     template = (
         "`{name}` is not a time, and repository {repository} has no restore point with this name. To list the names, "
-        'run `quiesce restore-points list`. Examples of other targets: "2026-12-18 10:15:30", "10 minutes ago", a log '
-        "position such as 1234.5, or `end`. If this is the label of a snapshot, specify it as the snapshot instead."
+        'run `quiesce restore-points list`. Examples of other targets: "2026-12-18 10:15:30" (with the year first), '
+        '"yesterday 14:00", "10 minutes ago", a log position such as 1234.5, or `end`. If this is the label of a '
+        "snapshot, specify it as the snapshot instead."
     )
 
 

@@ -27,6 +27,16 @@ class ContextOutdated(NotApplied, status=Status.FAILED_PRECONDITION):
     )
 
 
+class ContextRequired(NotApplied, status=Status.INVALID_ARGUMENT):
+    """After `quiesce init --staging` or `--standby`, a command that makes changes did not name its cluster."""
+
+    template = (
+        "Nothing was changed, because this command can mean two clusters: the current context is `{current}`, but "
+        "`quiesce init` has added the context `{added}` since. Add `--context {added:shell}` or `--context "
+        "{current:shell}`. If all further commands mean `{current}`, run `quiesce context use {current:shell}`."
+    )
+
+
 class AmbiguousRepository(NotApplied, status=Status.INVALID_ARGUMENT):
     template = (
         "`{name}` is ambiguous: it can mean the directory {directory}, or the coordinator's repository with this name, "

@@ -149,7 +149,9 @@ class GetHistoryRequest(_message.Message):
     limit: _builtins.int
     """The maximum number of results, starting with the newest. Defaults to 20, and cannot exceed 10,000."""
     since_name: _builtins.str
-    """Instead of `since_ms`: return only what follows a restore point, or a snapshot that is named by its label or id."""
+    """Instead of `since_ms`: return only what follows a restore point, or a snapshot that is named by its label or id.
+    If an end has both a name and a time, the time applies only if nothing has the name.
+    """
     until_name: _builtins.str
     """Instead of `until_ms`: return only what precedes this restore point or snapshot."""
     @_builtins.property

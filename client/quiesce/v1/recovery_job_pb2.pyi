@@ -283,7 +283,7 @@ class UndoSelection(_message.Message):
     """
     since_name: _builtins.str
     """Selects every write after a restore point, or after a snapshot that is named by its label or id. Requires `user`
-    or a database.
+    or a database. If an end has both a name and a time, the time applies only if nothing has the name.
     """
     until_ms: _builtins.int
     """With `since_ms` or `since_name`: only the statements that had begun by this time. Defaults to now."""

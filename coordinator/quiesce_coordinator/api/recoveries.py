@@ -32,7 +32,7 @@ from quiesce_coordinator.jobs.progress import ProgressEstimator, count_recovered
 from quiesce_coordinator.jobs.recovery.recovery_handler import RecoveryHandler, build_recovery_job
 from quiesce_coordinator.jobs.results import build_job_error
 from quiesce_core.recovery.hidden import get_target_database, is_whole_database
-from quiesce_core.recovery.periods import check_period
+from quiesce_core.recovery.periods import check_period, check_undo_scope
 from quiesce_core.schema.changes import check_database_name
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import has_right, require_right
@@ -188,20 +188,11 @@ def _validate_request(request: RecoverRequest) -> None:
 def _validate_undo(request: RecoverRequest) -> None:
     """Check that an undo selects its statements either by id or by a period. Raises InvalidRequest."""
     undo = request.undo
-    has_one_selector = sum(map(bool, (undo.statement_ids, undo.since_ms, undo.since_name))) == 1
+    has_one_selector = bool(undo.statement_ids) != bool(undo.since_ms or undo.since_name)
     has_end = undo.until_ms or undo.until_name
     if not has_one_selector or (undo.statement_ids and (has_end or undo.HasField("period"))):
         raise InvalidRequest(detail="an undo needs either statement ids, or `since=` with an optional `until=`")
-    # Without an end time, repeating the command would also undo everything the application wrote in between.
-    if undo.since_ms and not (undo.user or (request.database and has_end)):
-        raise InvalidRequest(
-            detail="`since=` requires `user=` if it is a time. To undo statements by all users, use `database=` and "
-            "`until=` instead"
-        )
-    if undo.since_name and not (undo.user or request.database):
-        raise InvalidRequest(
-            detail="`since=` requires `user=`, or `database=` to undo the statements of all users in that database"
-        )
+    check_undo_scope(request)
     check_period(undo)
     if (count := len(undo.statement_ids)) > UNDO_STATEMENTS:
         raise InvalidRequest(

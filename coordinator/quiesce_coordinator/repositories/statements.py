@@ -27,6 +27,7 @@ from quiesce.errors import (
 )
 from quiesce.limits import ARCHIVE_WAIT_S, RECOVERY_S
 from quiesce.records.changes import ChangePosition, format_statement_id
+from quiesce.records.schema import Schema
 from quiesce.text import clock_ms, format_duration, format_time
 from quiesce.v1.access_pb2 import RIGHT_SECURITY
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_STANDBY, Change, ChangeLogStatus
@@ -40,7 +41,7 @@ from quiesce_coordinator.repositories.lineage import LineageChecker
 from quiesce_core.base.cluster_role import build_read_only_error
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
 from quiesce_core.base.waiting import poll_until
-from quiesce_core.recovery.history import read_history
+from quiesce_core.recovery.history import CurrentNames, read_history
 from quiesce_core.recovery.undo_ids import UNDO_LEVEL
 from quiesce_core.recovery.undo_selection import ClusterState, build_coverage_error, locate_archived_name, resolve_undo
 from quiesce_core.repository import Repository
@@ -170,13 +171,32 @@ class StatementSearch:
         closes_security = not has_right(RIGHT_SECURITY)
         grant = get_caller_grant(request.database)
         database_ids = None if grant is None else set(grant.database_ids)
+        current = await self._find_current_names(request)
         response = await self._search(
             repository,
             timeline_id,
-            lambda history: read_history(history, request, is_visible, database_ids, closes_security=closes_security),
+            lambda history: read_history(
+                history, request, is_visible, database_ids, closes_security=closes_security, current=current
+            ),
         )
         response.warnings.extend(warnings)
         return response
+
+    async def _find_current_names(self, request: GetHistoryRequest) -> CurrentNames:
+        """Look up the user and the class of a request's filters, because no backup may contain them yet."""
+        has_user = False
+        has_class = False
+        # The archive can be searched without these answers, for example if the database was dropped.
+        with contextlib.suppress(QuiesceError):
+            if request.user:
+                has_user = any(user.name == request.user for user in await self._client.users.list())
+        with contextlib.suppress(QuiesceError):
+            if request.class_name:
+                schema = Schema(await self._client.raw.get_definition(request.database))
+                grant = get_caller_grant(request.database)
+                is_readable = grant is None or schema.definition.id in grant.database_ids
+                has_class = is_readable and bool(schema.get_subclass_names(request.class_name))
+        return CurrentNames(has_user, has_class)
 
     async def resolve_undo(self, repository: RepositoryHandle, request: RecoverRequest) -> None:
         """Find the statements to undo in the archive, and complete `request` in place.
@@ -198,7 +218,7 @@ class StatementSearch:
         try:
             await self._find_finished_statements(repository, request)
         except (ChangeLogOff, NoArchive) as error:
-            if not request.undo.since_name:
+            if request.undo.since_ms or not request.undo.since_name:
                 raise
             # Report a misspelt name first, because the remedy repeats the name.
             lineage = await self._lineage_checker.fetch_lineage()

@@ -7,7 +7,7 @@ becomes a local directory named `s3:`, and that each repository has one canonica
 import os
 import re
 from collections.abc import Mapping
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from enum import StrEnum
 from pathlib import Path
 from typing import NamedTuple, TypeGuard
@@ -241,12 +241,13 @@ def normalize_utc_time(text: str) -> str:
     """Convert a time to UTC, formatted like `2026-12-20T10:00:00Z`. A time without a zone is taken as local time.
 
     Raises:
-        ValueError: `text` is not an ISO 8601 time.
+        ValueError: `text` is not a time, or is ambiguous.
     """
-    try:
-        return datetime.fromisoformat(text).astimezone(UTC).isoformat().replace("+00:00", "Z")
-    except ValueError, OverflowError:
-        raise ValueError(f"`{text}` is not a valid time; use the form 2026-12-20T10:00 or 2026-12-20T10:00Z") from None
+    # Imported here, because every command imports this module, and few parse a time.
+    from quiesce.time_parser import parse_time_ms
+
+    moment = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=parse_time_ms(text))
+    return moment.isoformat().replace("+00:00", "Z")
 
 
 def resolve_shared_repository(address: str) -> str:

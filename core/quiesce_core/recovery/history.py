@@ -6,11 +6,21 @@ No running cluster is needed. Normally the coordinator calls `read_history` on b
 
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import closing, suppress
 from dataclasses import replace
-from itertools import islice, product
+from itertools import chain, islice, product
 from typing import NamedTuple
 
-from quiesce.errors import DatabaseNotInHistory, InvalidRequest, NoArchive, SeveralClusters
+from quiesce.errors import (
+    ClassNotInHistory,
+    DamagedObject,
+    DatabaseNotInHistory,
+    FileUnusable,
+    InvalidRequest,
+    NoArchive,
+    SeveralClusters,
+    UserNotInHistory,
+)
 from quiesce.limits import HISTORY_ENTRIES, HISTORY_NAMES, UNDO_STATEMENTS
 from quiesce.records import RID, RawRecord, RecordKind
 from quiesce.records.changes import ChangePosition, format_statement_ids
@@ -21,7 +31,7 @@ from quiesce.v1.databases_pb2 import Database
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse, RecordVersion, StatementSummary
 from quiesce.v1.recovery_target_pb2 import RestorePoint
 from quiesce_core.recovery.fields import FieldDifference, add_field_changes, compare_fields
-from quiesce_core.recovery.periods import NamedState, check_period, locate_name, resolve_period
+from quiesce_core.recovery.periods import NamedState, check_period, choose_names_or_times, locate_name, resolve_period
 from quiesce_core.recovery.schema.subclasses import SubclassHistory
 from quiesce_core.recovery.versions import RecordReplay, is_link_change
 from quiesce_core.repository.archive.archive import Archive, list_archived_timelines
@@ -39,11 +49,13 @@ from quiesce_core.repository.archive.search import (
     StatementFilter,
     list_statements,
     read_record_changes,
+    scan_history_backwards,
 )
 from quiesce_core.repository.archive.window import Timeline, compute_window
 from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.snapshots.names import SnapshotFilter, accept_any_snapshot
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint, SnapshotDatabase
+from quiesce_core.repository.snapshots.users import read_user_table
 from quiesce_core.schema.security import find_security_classes
 from quiesce_core.snapshot.lineage import Lineage, format_selector, select_cluster_snapshots
 from quiesce_core.snapshot.manifest import Manifest
@@ -54,6 +66,16 @@ _MAX_GAP_WARNINGS = 10
 _MAX_BODY_BYTES = 8 << 10
 # For a larger vertex, a link change is shown as archived, without comparing versions (docs/decisions/0199).
 _MAX_COMPARED_VERTEX_BYTES = 1 << 10
+
+
+class CurrentNames(NamedTuple):
+    """Whether the running cluster has the user and the class of a request's filters."""
+
+    has_user: bool = False
+    has_class: bool = False
+
+
+_NO_CLUSTER = CurrentNames()
 
 
 def open_only_history(repository: Repository, cluster: str) -> ClusterHistory:
@@ -109,6 +131,7 @@ def read_history(
     database_ids: Collection[int] | None = None,
     *,
     closes_security: bool = False,
+    current: CurrentNames = _NO_CLUSTER,
 ) -> GetHistoryResponse:
     """Return the newest matching statements or, if the request specifies a record, its newest versions.
 
@@ -119,6 +142,7 @@ def read_history(
         InvalidRequest: the options are invalid or contradict each other, or a name belongs to another history.
         NoArchive: the repository contains no archived changes of the cluster.
         DatabaseNotInHistory: the database appears in no snapshot and in no statement.
+        UserNotInHistory, ClassNotInHistory: the same for the user or the class, which is not in `current` either.
         UnknownSnapshot, AmbiguousLabel, OutsideRecoveryWindow: a name is unknown or ambiguous, or has expired.
         DamagedObject: a file is damaged, and no repository check has detected that yet.
     """
@@ -132,6 +156,7 @@ def read_history(
             raise InvalidRequest(detail=f"`{name}` is not a part of this cluster's history. Pass a time instead")
         return state
 
+    choose_names_or_times(history, request, is_visible)
     period = resolve_period(request, locate)
     response = GetHistoryResponse(
         warnings=describe_gaps(history, period),
@@ -149,7 +174,47 @@ def read_history(
         _add_versions(response, history, request, selection, limit, closes_security=closes_security)
     else:
         _add_statements(response, history, request, selection, limit)
+    if not (response.statements or response.versions):
+        _check_filter_names(history, request, selection, current)
     return response
+
+
+def _check_filter_names(
+    history: ClusterHistory, request: GetHistoryRequest, selection: StatementFilter, current: CurrentNames
+) -> None:
+    """Raise an error for a user or a class that never existed, so that a misspelt name does not look like idleness."""
+    location = history.repository.location
+    if request.user and not (current.has_user or _has_user(history, request.user)):
+        raise UserNotInHistory(user=request.user, repository=location)
+    if request.class_name and not current.has_class:
+        subclasses = SubclassHistory(history, request.class_name)
+        if not any(map(subclasses.ever_existed, _iterate_database_ids(history, selection))):
+            raise ClassNotInHistory(class_name=request.class_name, database=request.database, repository=location)
+
+
+def _has_user(history: ClusterHistory, name: str) -> bool:
+    """Return whether a snapshot contains a user, or the archive shows a change by or to that user."""
+    snapshots = [snapshot for timeline in history.timelines for snapshot in timeline.snapshots]
+    by_user_table = {snapshot.user_table.digest: snapshot for snapshot in snapshots if snapshot.user_table}
+    for snapshot in reversed(by_user_table.values()):
+        # A user table that cannot be read must not keep the history from being read.
+        with suppress(DamagedObject, FileUnusable):
+            if any(account.user.name == name for account in read_user_table(history.repository, snapshot)):
+                return True
+    with closing(scan_history_backwards(history)) as changes:
+        return any(name in (change.user, change.account.name) for _, change in changes)
+
+
+def _iterate_database_ids(history: ClusterHistory, selection: StatementFilter) -> Iterator[int]:
+    """Yield the id of each selected database that has had the name. The archive is read only after the snapshots."""
+    snapshots = [snapshot for timeline in history.timelines for snapshot in timeline.snapshots]
+    in_snapshots = ((database.name, database.id) for snapshot in reversed(snapshots) for database in snapshot.databases)
+    seen_ids: set[int] = set()
+    with closing(scan_history_backwards(history)) as changes:
+        for name, database_id in chain(in_snapshots, ((change.database, change.database_id) for _, change in changes)):
+            if name == selection.database and selection.includes_id(database_id) and database_id not in seen_ids:
+                seen_ids.add(database_id)
+                yield database_id
 
 
 def _add_versions(

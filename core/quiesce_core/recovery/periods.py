@@ -7,10 +7,10 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import NamedTuple
 
-from quiesce.errors import InvalidRequest
+from quiesce.errors import InvalidRequest, UnknownSnapshot
 from quiesce.v1.changes_pb2 import TimelinePosition
 from quiesce.v1.history_pb2 import GetHistoryRequest
-from quiesce.v1.recovery_job_pb2 import UndoSelection
+from quiesce.v1.recovery_job_pb2 import RecoverRequest, UndoSelection
 from quiesce_core.repository.archive.history import ClusterHistory, HistoryPeriod, HistoryPosition
 from quiesce_core.repository.archive.window import get_snapshot_position
 from quiesce_core.repository.snapshots.names import NamedRestorePoint, SnapshotFilter, accept_any_snapshot, resolve_name
@@ -31,12 +31,43 @@ class NamedState(NamedTuple):
 
 def check_period(request: PeriodRequest) -> None:
     """Raise InvalidRequest if the ends of a period contradict each other. This does not resolve names."""
-    if request.since_ms and request.since_name:
-        raise InvalidRequest(detail="`since_ms` and `since_name` cannot be used together")
-    if request.until_ms and request.until_name:
-        raise InvalidRequest(detail="`until_ms` and `until_name` cannot be used together")
-    if 0 < request.until_ms < request.since_ms:
+    has_name = request.since_name or request.until_name
+    if not has_name and 0 < request.until_ms < request.since_ms:
         raise InvalidRequest(detail=_SINCE_IS_LATER)
+
+
+def check_undo_scope(request: RecoverRequest) -> None:
+    """Raise InvalidRequest if an undo of a period lacks the filters that keep it from selecting too much."""
+    undo = request.undo
+    if undo.since_name:
+        if not (undo.user or request.database):
+            raise InvalidRequest(
+                detail="`since=` requires `user=`, or `database=` to undo the statements of all users in that database"
+            )
+    # Without an end time, repeating the command would also undo everything the application wrote in between.
+    elif undo.since_ms and not (undo.user or (request.database and (undo.until_ms or undo.until_name))):
+        raise InvalidRequest(
+            detail="`since=` requires `user=` if it is a time. To undo statements by all users, use `database=` and "
+            "`until=` instead"
+        )
+
+
+def choose_names_or_times(
+    history: ClusterHistory, request: PeriodRequest, is_visible: SnapshotFilter = accept_any_snapshot
+) -> None:
+    """Where an end of the period has both a name and a time, keep the name if it exists, and otherwise the time."""
+
+    def exists(name: str) -> bool:
+        try:
+            locate_name(history, name, is_visible)
+        except UnknownSnapshot:
+            return False
+        return True
+
+    if request.since_name and request.since_ms:
+        request.ClearField("since_ms" if exists(request.since_name) else "since_name")
+    if request.until_name and request.until_ms:
+        request.ClearField("until_ms" if exists(request.until_name) else "until_name")
 
 
 def resolve_period(request: PeriodRequest, locate: Callable[[str], NamedState]) -> HistoryPeriod:

@@ -33,7 +33,13 @@ from quiesce.v1.recovery_job_pb2 import (
 )
 from quiesce.v1.recovery_target_pb2 import ResolvedTarget
 from quiesce_core.recovery.history import describe_gaps, summarize_statement
-from quiesce_core.recovery.periods import NamedState, locate_name, resolve_period
+from quiesce_core.recovery.periods import (
+    NamedState,
+    check_undo_scope,
+    choose_names_or_times,
+    locate_name,
+    resolve_period,
+)
 from quiesce_core.recovery.undo_ids import UNDO_LEVEL, is_job_statement
 from quiesce_core.repository.archive.history import ChangeRange, ClusterHistory, HistoryPeriod, HistoryPosition
 from quiesce_core.repository.archive.search import (
@@ -213,6 +219,9 @@ def _select_period(history: ClusterHistory, request: RecoverRequest, matches: Ch
     The period may include this command's own earlier run, which must not be reverted.
     """
     undo = request.undo
+    if undo.since_name or undo.until_name:
+        choose_names_or_times(history, undo)
+        check_undo_scope(request)
     if not undo.since_name:
         _check_time_is_covered(history, undo.since_ms)
     requested_period = resolve_period(undo, lambda name: locate_archived_name(history, name, request.database))

@@ -54,15 +54,21 @@ def test_name_works_wherever_a_time_does(shop: Shop) -> None:
         assert "tag_a" in earlier_history
         assert "tag_b" not in earlier_history
         assert "tag_b" in shop.run("history", "--database", "shop", "--since", "latest", *source)
+        assert "tag_a" in shop.run("history", "--database", "shop", "--since", "yesterday 14:00", *source)
+        refused(shop.try_run("history", "--database", "shop", "--user", "nobody", *source), errors.UserNotInHistory)
+        refused(shop.try_run("history", "--database", "shop", "--class", "None", *source), errors.ClassNotInHistory)
         refused(shop.try_run("snapshots", "save", "marked", "file.snapshot", *source), errors.NotASnapshot)
     refused(shop.try_run("snapshots", "show", "marked"), errors.NotASnapshot)
     assert "marked" in shop.run("restore-points", "list")
     until(lambda: read_report(shop.cluster).archive.restore_points, 30, "the status shows the restore point")
     assert shop.read_tags("--at", "marked") == shop.read_tags("--snapshot", "marked") == "a"
     refused(shop.try_run("snapshots", "diff", "marked", "--database", "shop"), errors.DatabasesDiffer)
-    shop.run("restore-points", "create", "later")
+    refused(shop.try_run("users", "audit", "--user", "nobody"), errors.NotInAuditLog)
+    later = "2020-01-01_10-15-30"
+    shop.run("restore-points", "create", later)
     shop.insert("c", wait=False)
-    shop.run("undo", "--since", "marked", "--until", "later", "--database", "shop", "--yes")
+    shop.run("undo", "--since", "marked", "--until", later, "--database", "shop", "--yes")
+    assert shop.read_tags("--at", later) == "ab"
     assert shop.read_tags() == "ac"
     shop.run("recover", "marked", "--database", "shop", "--replace", "--yes")
     assert shop.read_tags() == "a"

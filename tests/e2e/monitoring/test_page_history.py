@@ -91,13 +91,16 @@ def use_history(page: Page, shop: Shop, directory: Path) -> None:
         ("Minimum records", "4", 2),
         ("Until", "2020-01-01 21:00", 0),
         ("Until", "", 2),
-        ("User", "x", 0),
+        ("Until", "1 month ago", 0),
     ):
         with page.expect_response("**/status/history/*"):
             page.get_by_label(label).fill(text)
             page.keyboard.press("Enter")
         expect(page.locator(".headline")).to_contain_text("The newest" if count else "no matching statements")
         expect(rows).to_have_count(count)
+    page.get_by_label("User").fill("misspelt")
+    page.keyboard.press("Enter")
+    expect(page.locator(".headline")).to_contain_text("There is no user")
 
 
 def use_time_line(page: Page, directory: Path) -> None:

@@ -82,8 +82,8 @@ def test_restore_and_standby(tmp_path: Path) -> None:
             follow_up_to("quiesce init")
             reader.run("unset QUIESCE_KEY_FILE")
             follow_up_to("context use shop")
-            reader.wait_for("quiesce doctor", r"warning +backups +Policy nightly is paused")
-            reader.wait_for("quiesce doctor", "has no webhook and no heartbeat")
+            reader.wait_for("quiesce --context staging doctor", r"warning +backups +Policy nightly is paused")
+            reader.wait_for("quiesce --context staging doctor", "has no webhook and no heartbeat")
         with reader.open("docs/guide/standby.md") as follow_up_to:
             follow_up_to("standby promote")
             reader.direct("let", r"TOKEN --after (\S+)")

@@ -191,6 +191,7 @@ def test_each_disaster_in_the_guide_takes_one_command(production: Production) ->
         staging = ("--staging", *site.format_host_options(9), "--repository", site.s3.address("staging"))
         site.run("init", "staging", "--from-kit", str(site.kit), *staging)
         site.deploy("staging")
+        site.run("context", "use", "staging")
         site.run("restore", "latest", "--repository", "source")
         client.database("orders").write([create({"number": 20, "name": "Newer than staging"}, class_name="Person")])
         site.run("--context", NAME, "backup")

@@ -13,6 +13,7 @@ from dev.harness.s3_server import LOCKED_BUCKET
 from dev.harness.waiting import until
 from quiesce import Client
 from quiesce.errors import (
+    ContextRequired,
     DirectoryLost,
     NotAuthenticated,
     NotAwaitingRestore,
@@ -148,6 +149,8 @@ def test_staging_shares_data_but_no_credentials(production: Production) -> None:
     restore = production.run_json("init", "staging", *options, *production.format_host_options(7))["next_command"]
     production.deploy("staging")
     production.run(*shlex.split(restore)[1:])
+    refused(production.try_run("console", "--database=orders", "-c", "DELETE FROM Person", "-y"), ContextRequired)
+    production.run("context", "use", "staging")
     production.wait_for_coordinator()
     assert [user["name"] for user in production.run_json("users")["users"]] == ["restore-admin"]
     production.run("users", "create", "application", "--role", "reader", "--no-password")

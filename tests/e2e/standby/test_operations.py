@@ -56,6 +56,7 @@ def primary(reader: ProductionReader, tmp_path: Path) -> Production:
     assert "--repository offsite" in restore
     site.deploy("shop-standby")
     reader.run(restore)
+    site.run("context", "use", "shop-standby")
     site.wait_for_coordinator()
     return primary
 

@@ -34,6 +34,7 @@ def open_second_site(primary: Production, directory: Path, *init_arguments: str,
         prepared = site.run_json("init", *init_arguments, *options)
         site.deploy(prepared["context"])
         site.run(*shlex.split(prepared["next_command"])[1:])
+        site.run("context", "use", prepared["context"])
         site.wait_for_coordinator()
         yield site
     finally:

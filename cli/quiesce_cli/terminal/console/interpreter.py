@@ -27,7 +27,7 @@ from quiesce.errors import (
 )
 from quiesce.records.schema import Schema
 from quiesce.rpc.conversion import stream_protos
-from quiesce.sql.execution import StatementResult
+from quiesce.sql.execution import StatementResult, WriteStatement
 from quiesce.sql.parsing.console_statements import (
     Browse,
     Connect,
@@ -84,12 +84,13 @@ from quiesce.sql.syntax import (
     get_returning,
 )
 from quiesce.sql.transactions import build_schema_statement_error
+from quiesce.sql.variables import walk_syntax_tree
 from quiesce_cli.terminal.clients import connect_coordinator
 from quiesce_cli.terminal.console import display
 from quiesce_cli.terminal.console.confirmation import describe_script_loss, describe_statement_loss, is_destructive
 from quiesce_cli.terminal.console.display import format_record, format_record_json, format_result_table, row_to_json
 from quiesce_cli.terminal.console.session import ConsoleSession, SnapshotSession
-from quiesce_cli.terminal.options import find_credentials, get_long_timeout_s
+from quiesce_cli.terminal.options import check_cluster_is_meant, find_credentials, get_long_timeout_s
 from quiesce_cli.terminal.output import Output
 from quiesce_cli.terminal.source.files import open_user_file
 from quiesce_cli.terminal.source.point import Source
@@ -119,6 +120,8 @@ class Interpreter:
             click.Abort: the user did not confirm it.
         """
         self._session.check_statement(statement)
+        if _changes_session_cluster(statement):
+            check_cluster_is_meant(self._session.cluster)
         if self._session.in_transaction:
             _check_allowed_in_transaction(statement)
             if isinstance(statement, Exit):
@@ -482,6 +485,16 @@ def _describe_batches(result: StatementResult) -> tuple[dict[str, int], str]:
         return {}, ""
     text = f"\nThe changes were applied in {result.batches} batches. Use BEGIN and COMMIT to apply changes atomically."
     return {"batches": result.batches}, text
+
+
+def _changes_session_cluster(statement: Statement) -> bool:
+    """Return whether a statement makes a change, and does not name the cluster for it."""
+    match statement:
+        case CreateDatabase(address) | DropDatabase(address):
+            return address is None or not address.cluster
+        case UtilityStatement(verb=verb):
+            return verb in ("IMPORT", "RESTORE")
+    return any(isinstance(node, WriteStatement) for node in walk_syntax_tree(statement))
 
 
 def _check_allowed_in_transaction(statement: Statement) -> None:

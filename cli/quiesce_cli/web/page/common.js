@@ -293,13 +293,16 @@ export function TableHead({ names }) {
     html`<th class=${title === names[index] ? "" : "number"}>${title}</th>`)}</tr></thead>`;
 }
 
-/** A time input that passes 0 to `onChoose` when cleared. The native input would follow the locale, with AM and PM. */
+/** A time input that passes 0 to `onChoose` when cleared. The server parses it, so it accepts the forms of `--at`. */
 export function TimeField({ label, unixMs, onChoose }) {
-  function chooseTime({ target }) {
-    const text = target.value.trim();
-    const chosenMs = /^\d{4}-\d\d-\d\d[ T]\d\d:\d\d/.test(text) ? Date.parse(text.replace(" ", "T")) : 0;
-    target.setCustomValidity(!text || chosenMs > 0 ? "" : "Enter a time such as 2026-12-18 21:15:30.");
-    if (target.reportValidity()) onChoose(chosenMs);
+  async function chooseTime({ target }) {
+    const text = target.value;
+    const query = new URLSearchParams({ text, zone: timeZone });
+    const parsed = text.trim() ? await fetchJson(`time?${query}`).catch((error) => ({ error })) : { time_ms: 0 };
+    // The user has typed on in the meantime.
+    if (target.value !== text) return;
+    target.setCustomValidity(parsed.error?.message ?? "");
+    if (target.reportValidity()) onChoose(parsed.time_ms);
   }
   function confirmWithEnter(event) {
     if (event.key !== "Enter") return;

@@ -21,8 +21,8 @@ const HIDDEN_FIELDS = new Set(["@type", "@fieldTypes", "@version"]);
 const COLUMN_TITLES = new Map([["@rid", "Record"], ["@class", "Class"]]);
 export const buildHash = (...parts) => `#/${parts.map(encodeURIComponent).join("/")}`;
 const TIME_PREFIX = "@at:";
-/** Return the time in a source suffix as Unix milliseconds, or NaN if it contains no time. */
-const parseSuffixTime = (suffix) => Date.parse(/^@at:(\d{4}-[^@]*)@/.exec(suffix)?.[1]);
+/** Return the time that this page has put into a source suffix, as Unix milliseconds. Any other suffix gives NaN. */
+const parseSuffixTime = (suffix) => Date.parse(/^@at:(\d{4}-\d\d-\d\dT[\d:.]+Z)@/.exec(suffix)?.[1]);
 const describeState = (suffix) => (suffix.startsWith(TIME_PREFIX) ? "at that time" : "in the snapshot");
 const buildSelect = ({ name }) => `SELECT FROM ${/^\w+$/.test(name) ? name : `\`${name}\``}`;
 

@@ -875,8 +875,8 @@ class SnapshotRecords(base.SnapshotRecordsBase):
         Args:
             database: the name that the database had at the time.
             record: return the versions of this record instead of statements.
-            since: include only changes since this time. A string is the name of a restore point, or the label or id
-                of a snapshot.
+            since: include only changes since this time. A string is a time such as `"2 hours ago"`, the name of a
+                restore point, or the label or id of a snapshot.
             until: include only changes up to this time or name.
             user: include only changes made by this user.
             class_name: include only statements that changed records of this class or its subclasses.
@@ -1548,8 +1548,8 @@ class Recoveries(base.Blocking[AsyncRecoveries]):
 
         Args:
             *statements: the ids of the statements to undo, as listed by `snapshot_records.get_history`.
-            since: if no ids are given, undo all statements by `user` or in `database` since this time. A string is the
-                name of a restore point, or the label or id of a snapshot.
+            since: if no ids are given, undo all statements by `user` or in `database` since this time. A string is a
+                time such as `"2 hours ago"`, the name of a restore point, or the label or id of a snapshot.
             until: the end of that period, as a time or a name. It defaults to now. If `since` is a time, `user` is then
                 required.
             database: consider only statements in this database.

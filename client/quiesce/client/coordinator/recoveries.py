@@ -169,8 +169,8 @@ class AsyncRecoveries(AsyncJobClient):
 
         Args:
             *statements: the ids of the statements to undo, as listed by `snapshot_records.get_history`.
-            since: if no ids are given, undo all statements by `user` or in `database` since this time. A string is the
-                name of a restore point, or the label or id of a snapshot.
+            since: if no ids are given, undo all statements by `user` or in `database` since this time. A string is a
+                time such as `"2 hours ago"`, the name of a restore point, or the label or id of a snapshot.
             until: the end of that period, as a time or a name. It defaults to now. If `since` is a time, `user` is then
                 required.
             database: consider only statements in this database.

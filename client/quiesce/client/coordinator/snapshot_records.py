@@ -174,8 +174,8 @@ class AsyncSnapshotRecords(ServiceClient):
         Args:
             database: the name that the database had at the time.
             record: return the versions of this record instead of statements.
-            since: include only changes since this time. A string is the name of a restore point, or the label or id
-                of a snapshot.
+            since: include only changes since this time. A string is a time such as `"2 hours ago"`, the name of a
+                restore point, or the label or id of a snapshot.
             until: include only changes up to this time or name.
             user: include only changes made by this user.
             class_name: include only statements that changed records of this class or its subclasses.

@@ -44,10 +44,7 @@ class SubclassHistory:
         before = statement.begin.previous()
         families: list[_Family] = []
         for section in range(bisect_right(self._starts, before) - 1, bisect_right(self._starts, statement.end)):
-            key = section, statement.database_id
-            if key not in self._families:
-                self._families[key] = list(self._read_section(*key))
-            families += self._families[key]
+            families += self._list_families(section, statement.database_id)
 
         names = _NO_CLASSES
         for family in families:
@@ -56,6 +53,17 @@ class SubclassHistory:
             elif family.since <= statement.end:
                 names |= family.names
         return names
+
+    def ever_existed(self, database_id: int) -> bool:
+        """Return whether a database had the class at any time in the history."""
+        sections = reversed(range(len(self._starts)))
+        return any(family.names for section in sections for family in self._list_families(section, database_id))
+
+    def _list_families(self, section: int, database_id: int) -> list[_Family]:
+        key = section, database_id
+        if key not in self._families:
+            self._families[key] = list(self._read_section(*key))
+        return self._families[key]
 
     def _read_section(self, section: int, database_id: int) -> Iterator[_Family]:
         """Yield the family at the start of a section, and after each schema change or gap in it."""

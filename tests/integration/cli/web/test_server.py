@@ -147,6 +147,14 @@ async def test_the_status_page_works_without_a_coordinator(server: WebServer) ->
     assert (await send_request(server, "GET", "/status/unknown")).status == 404
 
 
+async def test_time_fields_are_parsed_in_the_zone_of_the_browser(server: WebServer) -> None:
+    answer = await send_request(server, "GET", "/status/time?text=2027-01-08_10-15&zone=Asia/Tokyo")
+    assert answer.json == {"time_ms": 1_799_370_900_000}
+    refusal = await send_request(server, "GET", "/status/time?text=2027-02-31&zone=UTC")
+    assert refusal.status == 400
+    assert "28 days" in refusal.json["message"]
+
+
 async def test_a_missing_right_to_monitor_is_no_condition(server: WebServer, monkeypatch: pytest.MonkeyPatch) -> None:
     async def fetch_health(*_: object, **__: object) -> tuple[HealthReport, SimpleNamespace]:
         report = HealthReport(conditions=[{"kind": "state-unknown"}, {"kind": "node-down"}])

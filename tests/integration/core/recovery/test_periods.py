@@ -5,13 +5,23 @@ from collections.abc import Callable
 import pytest
 from msgspec.structs import replace
 
-from quiesce.errors import ChangesSinceNotArchived, InvalidRequest, UnknownSnapshot
+from quiesce.errors import (
+    ChangesSinceNotArchived,
+    ClassNotInHistory,
+    InvalidRequest,
+    OutsideRecoveryWindow,
+    UnknownSnapshot,
+    UserNotInHistory,
+)
 from quiesce.records import create
 from quiesce.records.changes import ChangePosition
-from quiesce.records.recovery_target import to_period_fields
+from quiesce.records.recovery_target import parse_target, to_period_fields
 from quiesce.text import DAY_MS
 from quiesce.v1.changes_pb2 import StatementPeriod, TimelinePosition
+from quiesce.v1.history_pb2 import GetHistoryRequest
+from quiesce_core.recovery.history import CurrentNames, read_history
 from quiesce_core.repository.archive.history import ChangeRange, clip_ranges
+from quiesce_core.repository.snapshots.targets import resolve_target
 from tests.support.core.archived_site import ArchivedSite, read_ages, site
 from tests.support.core.site import ADA, BOB, NAME
 
@@ -111,12 +121,48 @@ def test_invalid_periods_are_refused(site: ArchivedSite) -> None:
     site.create_restore_point("second")
     with pytest.raises(InvalidRequest, match="later than"):
         site.history(since_name="second", until_name="first")
-    with pytest.raises(InvalidRequest, match="cannot be used together"):
-        site.history(until_name="first", until_ms=1)
     with pytest.raises(UnknownSnapshot):
         site.history(since_name="misspelt")
     with pytest.raises(InvalidRequest, match="until"):
         to_period_fields("first", "")
+
+
+def test_string_that_can_be_both_is_the_name_if_it_exists_and_otherwise_the_time(site):
+    earlier = set_age(site, 1)
+    earlier_ms = site.time_ms
+    site.create_restore_point("2020-01-01_10-15-30")
+    later = set_age(site, 2)
+    assert list_ids(site, **to_period_fields("2020-01-01_10-15-30", None)) == [later]
+    assert list_ids(site, **to_period_fields("2020-01-01_10-15-31", None))[:2] == [later, earlier]
+    assert list_ids(site, until_name="today 10:15", until_ms=earlier_ms)[0] == earlier
+
+    site.undo([], since_name="2020-01-01_10-15-30", since_ms=earlier_ms, database=NAME, dry_run=True)
+    assert site.last_request.undo.resolved.ids == [later]
+    with pytest.raises(InvalidRequest, match="requires `user=` if it is a time"):
+        site.undo([], since_name="today 10:15", since_ms=earlier_ms, database=NAME)
+
+    point = resolve_target(site.repository, parse_target("2020-01-01_10-15-30"))
+    assert point.position == site.history().restore_points[0].position
+    with pytest.raises(OutsideRecoveryWindow):
+        resolve_target(site.repository, parse_target("2020-01-01_10-15-31"))
+
+
+def test_filter_for_a_user_or_class_that_never_existed_is_an_error(site):
+    site.sql("CREATE CLASS Note")
+    site.sql("DROP CLASS Note")
+    site.user = "former"
+    set_age(site, 1)
+    idle = {"since_ms": site.time_ms + DAY_MS}
+    for known in ({"user": "former"}, {"class_name": "note"}, {"class_name": "Person"}):
+        assert list_ids(site, **idle, **known) == []
+    with pytest.raises(ClassNotInHistory, match="Persn"):
+        site.history(class_name="Persn")
+    for record in (None, ADA):
+        with pytest.raises(UserNotInHistory, match="formr"):
+            site.history(record, user="formr")
+
+    request = GetHistoryRequest(database=NAME, user="new", class_name="New")
+    assert not read_history(site.open_history(), request, current=CurrentNames(True, True)).statements
 
 
 def test_period_is_clipped_to_the_ranges_that_an_undo_reads(site: ArchivedSite) -> None:

@@ -312,7 +312,7 @@ def test_the_history_finds_statements(site: ArchivedSite, monkeypatch: pytest.Mo
     assert history.more
     assert list_ids(user="bob") == list_ids(since_ms=large_ms + 1) == list_ids(class_name="knows", limit=1) == [small]
     assert list_ids(min_records=3, until_ms=large_ms, limit=1) == [large]
-    assert list_ids(user="cy") == []
+    assert list_ids(user="bob", until_ms=large_ms) == []
     with pytest.raises(DatabaseNotInHistory):
         site.history(database="peple")
 

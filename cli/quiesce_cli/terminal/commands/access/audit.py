@@ -1,41 +1,32 @@
 """quiesce users audit: lists the entries of the audit log, and verifies its hash chains."""
 
 import re
-from datetime import datetime
+from contextlib import suppress
 from typing import Any
 
 import click
 
 from quiesce.audit import hash_entry
 from quiesce.client import Client
-from quiesce.errors import AuditLogChanged
+from quiesce.errors import AuditLogChanged, NotAllowed, NotInAuditLog
 from quiesce.rpc.conversion import to_datetime, to_protos
-from quiesce.text import clock_ms, format_amount, format_time, parse_duration_ms
+from quiesce.text import format_amount, format_time
+from quiesce.time_parser import parse_past_time_ms
 from quiesce.v1.audit_pb2 import AuditEntry
 from quiesce_cli.json_forms import to_json_form
 from quiesce_cli.terminal.clients import connect_cluster
 from quiesce_cli.terminal.options import ParsedValue, cluster_option, get_long_timeout_s
 from quiesce_cli.terminal.output import Column, Output, pass_output
+from quiesce_core.snapshot.manifest import is_generated_snapshot_id
 
 # Splits a subject value such as `roles=admin databases=shop,blog` into names.
 _SEPARATORS = re.compile(r"[ ,=()]")
 
 
-def _parse_since_ms(text: str) -> int:
-    """Parse an ISO 8601 time, or a duration before now such as `7d`, into Unix milliseconds."""
-    try:
-        return clock_ms() - parse_duration_ms(text)
-    except ValueError:
-        try:
-            return int(datetime.fromisoformat(text).timestamp() * 1000)
-        except ValueError, OverflowError:
-            raise ValueError(f"`{text}` is neither a duration such as 7d nor a time such as 2026-12-20T10:00") from None
-
-
 @click.command(name="audit")
 @click.option(
     "--since",
-    type=ParsedValue("time", _parse_since_ms),
+    type=ParsedValue("time", parse_past_time_ms),
     metavar="TIME",
     default="24h",
     show_default=True,
@@ -84,6 +75,8 @@ def show_audit_log(
 
     recent_entries = to_protos(client.audit.list_entries(since=to_datetime(since)))
     entries = [entry for entry in recent_entries if matches_filters(entry)]
+    if not entries and (user or about):
+        _check_names_exist(client, user, about)
     columns: list[Column[AuditEntry]] = [
         Column("time", "time_ms", format_time),
         Column("user"),
@@ -94,6 +87,29 @@ def show_audit_log(
         Column("daemon", wide=True),
     ]
     output.print_rows(entries, columns, {"entries": list(map(_entry_to_json, entries))})
+
+
+def _check_names_exist(client: Client, user: str, about: str) -> None:
+    """Raise NotInAuditLog for a filter that names nothing, so that a misspelt name does not look like idleness."""
+    entries = to_protos(client.audit.list_entries())
+    user_names = {entry.user for entry in entries}
+    # Other entries also record the names that callers have misspelt.
+    succeeded = [entry for entry in entries if entry.result == "OK"]
+    database_names: set[str] = set()
+    # An auditor may read nothing but the log.
+    with suppress(NotAllowed):
+        user_names.update(known.name for known in client.users.list())
+    with suppress(NotAllowed):
+        database_names.update(database.name for database in client.raw.list_databases())
+
+    def is_known(name: str) -> bool:
+        return not name or name in user_names or any(_is_about(entry, name) for entry in succeeded)
+
+    if not is_known(user):
+        raise NotInAuditLog(name=user, kind="user")
+    # A scheduled snapshot has no entries.
+    if not (is_known(about) or about in database_names or is_generated_snapshot_id(about)):
+        raise NotInAuditLog(name=about, kind="user or database")
 
 
 def _is_about(entry: AuditEntry, name: str) -> bool:

@@ -8,7 +8,7 @@ import click
 import msgspec
 
 from quiesce.contexts import LOCAL, ClusterContext, get_contexts_path, read_contexts
-from quiesce_cli.context_file import write_contexts
+from quiesce_cli.context_file import select_context, write_contexts
 from quiesce_cli.terminal.options import DIRECTORY, complete_contexts, fetch_cluster_id, find_credentials
 from quiesce_cli.terminal.output import Column, Output, pass_output
 
@@ -119,14 +119,14 @@ def add_context(
     # The id is empty if the request fails. The context is saved anyway.
     cluster_id = fetch_cluster_id(cluster, find_credentials(cluster) if is_local_without_options else credentials)
 
-    verb = "changed" if name in contexts.contexts else "added"
+    is_new = name not in contexts.contexts
     contexts.contexts[name] = msgspec.structs.replace(
         context, cluster_id=cluster_id, token=token, uses_ca_key=uses_ca_key
     )
-    contexts.current = contexts.current or name
+    contexts.current = contexts.current or (name if is_new else "")
     write_contexts(contexts, replaced_name=name if has_other_servers else "")
 
-    text = f"Context `{name}` {verb}."
+    text = f"Context `{name}` {'added' if is_new else 'changed'}."
     if contexts.current == name:
         text += " It is the current context."
     if context.uses_tls and not (token or uses_ca_key):
@@ -160,8 +160,7 @@ def use_context(output: Output, name: str) -> None:
     """
     contexts = read_contexts()
     context = contexts.find(name)
-    contexts.current = name
-    write_contexts(contexts)
+    select_context(contexts, name)
     output.print_result({"name": name, "current": True}, f"Commands now use context `{name}` ({context.cluster}).")
 
 

@@ -33,8 +33,8 @@ from quiesce_cli.terminal.options import (
     NAMED_REPOSITORY,
     RATE,
     SECONDS,
-    MutatingCommand,
     ParsedValue,
+    ProtectingCommand,
     coordinator_option,
     names_option,
 )
@@ -80,7 +80,7 @@ def add_backup_options[Decorated: Callable[..., Any]](function: Decorated) -> De
     return function
 
 
-class _BackupCommand(MutatingCommand):
+class _BackupCommand(ProtectingCommand):
     """Explains why an argument is rejected, because users of other backup tools tend to pass a path or a verb."""
 
     allow_extra_args = True

@@ -17,7 +17,7 @@ from quiesce_cli.terminal.completion import complete_snapshots
 from quiesce_cli.terminal.formatting import RepositoryWaitPrinter, format_job, format_job_duration, format_properties
 from quiesce_cli.terminal.options import (
     NAMED_REPOSITORY,
-    MutatingCommand,
+    ProtectingCommand,
     add_source_cluster_option,
     coordinator_option,
 )
@@ -27,7 +27,7 @@ from quiesce_core.snapshot.manifest import LATEST
 from quiesce_core.snapshot.origin import format_origin
 
 
-@click.command("drill", cls=MutatingCommand)
+@click.command("drill", cls=ProtectingCommand)
 @click.argument("snapshot_id", shell_complete=complete_snapshots, metavar="[SNAPSHOT]", default="")
 @at_option
 @policy_option(

@@ -1,6 +1,5 @@
 """quiesce history: lists the archived statements that changed a database, or the versions of one record."""
 
-import contextlib
 import heapq
 from datetime import datetime
 from typing import Any
@@ -8,9 +7,9 @@ from typing import Any
 import click
 
 from quiesce.records.changes import ChangePosition, format_statement_id
-from quiesce.records.recovery_target import looks_like_target, parse_time_ms
+from quiesce.records.recovery_target import parse_period_end
 from quiesce.rpc.conversion import to_datetime
-from quiesce.text import clock_ms, format_time, parse_duration_ms
+from quiesce.text import format_time
 from quiesce.v1.history_pb2 import GetHistoryResponse, RecordVersion, StatementSummary
 from quiesce_cli.json_forms import format_enum
 from quiesce_cli.terminal.completion import complete_databases, complete_snapshots
@@ -22,21 +21,10 @@ from quiesce_cli.terminal.source.point import Source
 from quiesce_cli.terminal.source.routes import open_route
 
 
-def _parse_past_time_ms(text: str) -> int:
-    """Parse a time in the syntax of `--at`, or a duration before now such as `2h`, into Unix milliseconds."""
-    with contextlib.suppress(ValueError):
-        return max(clock_ms() - parse_duration_ms(text), 1)
-    return parse_time_ms(text)
-
-
 def _parse_name_or_time(text: str) -> datetime | str:
-    """Return the time that a string stands for or, if it does not look like a time, the string itself as a name."""
-    try:
-        return to_datetime(_parse_past_time_ms(text)) or text
-    except ValueError:
-        if looks_like_target(text) or not text:
-            raise
-        return text
+    """Return the time that a string stands for or, if it can also be a name, the string itself."""
+    name, time_ms = parse_period_end(text)
+    return name or to_datetime(time_ms) or text
 
 
 NAME_OR_PAST_TIME = ParsedValue("name|time", _parse_name_or_time)

@@ -64,6 +64,7 @@ from quiesce_cli.terminal.options import (
     UNRESOLVED_REPOSITORY,
     RepositoryOpener,
     add_bucket_time_option,
+    check_cluster_is_meant,
     cluster_option,
     coordinator_option,
     count_option,
@@ -303,6 +304,10 @@ def restore_snapshot(
             "or start an empty cluster and recover each database into it (see `quiesce recover --help`)."
         )
     else:
+        if not dry_run:
+            check_cluster_is_meant(source.coordinator)
+            if not members:
+                check_cluster_is_meant(cluster)
         # Waiting nodes have no users, so they cannot check the token in the context.
         prefer_ca_key()
         wait = DaemonStartWait(output, wait_ms, _LOCAL_RESTORE_HINT)

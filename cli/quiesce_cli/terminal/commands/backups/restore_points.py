@@ -9,7 +9,7 @@ from quiesce.text import format_time
 from quiesce.v1.recovery_target_pb2 import RestorePoint
 from quiesce_cli.terminal.clients import connect_coordinator
 from quiesce_cli.terminal.formatting import format_properties
-from quiesce_cli.terminal.options import MutatingCommand, add_source_cluster_option, coordinator_option
+from quiesce_cli.terminal.options import ProtectingCommand, add_source_cluster_option, coordinator_option
 from quiesce_cli.terminal.output import Column, Output, pass_output
 from quiesce_cli.terminal.source.options import add_source_options
 from quiesce_cli.terminal.source.point import Source
@@ -27,7 +27,7 @@ def restore_points_group() -> None:
     """
 
 
-@restore_points_group.command(name="create", cls=MutatingCommand)
+@restore_points_group.command(name="create", cls=ProtectingCommand)
 @click.argument("name", required=False)
 @click.option(
     "--request-id",

@@ -30,6 +30,7 @@ from quiesce_cli.terminal.options import (
     KEYS_STAY_IN_COORDINATOR,
     RETENTION_PERIOD,
     MutatingCommand,
+    ProtectingCommand,
     RunbookGroup,
     add_bucket_time_option,
     add_source_cluster_option,
@@ -301,7 +302,7 @@ def _describe_snapshot_loss(summary: SnapshotSummary) -> str:
     )
 
 
-@snapshots_group.command(name="pin", cls=MutatingCommand)
+@snapshots_group.command(name="pin", cls=ProtectingCommand)
 @click.argument("snapshot_id", shell_complete=complete_snapshots)
 @click.option("--reason", required=True, help="Reason for pinning the snapshot, shown to other operators.")
 @add_source_cluster_option
@@ -529,7 +530,7 @@ def _format_other_snapshots(others: OtherSnapshots) -> str:
     )
 
 
-@snapshots_group.command("prune", cls=MutatingCommand)
+@snapshots_group.command("prune", cls=ProtectingCommand)
 @click.option(
     "--grace",
     type=RETENTION_PERIOD,

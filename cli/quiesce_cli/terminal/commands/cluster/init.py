@@ -33,7 +33,7 @@ from quiesce.errors import (
 )
 from quiesce.text import clock_ms, format_protection, format_time
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
-from quiesce_cli.context_file import write_contexts
+from quiesce_cli.context_file import require_selection, select_context, write_contexts
 from quiesce_cli.helm_release import SECRETS_FILE, VALUES_FILE, check_buckets, read_helm_values, write_release_files
 from quiesce_cli.host_directories import (
     CERTIFICATES_DIRECTORY,
@@ -380,7 +380,7 @@ def _print_init_result(
     output: Output, directory: Path, context: str, plan: ClusterPlan, prepared: PreparedRepositories
 ) -> None:
     """Print what was created, the operator's next steps, and any warnings."""
-    next_command = _format_next_command(plan, prepared)
+    next_command = _format_next_command(context, plan, prepared)
     result_json = {
         "cluster_name": plan.name,
         "directory": str(directory),
@@ -722,8 +722,13 @@ def _write_cluster_files(
         write_release_files(directory, plan, source_repository, source_cluster)
 
 
+def _runs_beside_production(plan: ClusterPlan) -> bool:
+    """Return whether production's scripts go on running, so that the current context must stay the same."""
+    return plan.staging or plan.standby
+
+
 def _write_admin_context(name: str, authority: Path, plan: ClusterPlan, token: str) -> list[str]:
-    """Save and select a context, which uses the CA's key if `token` is empty. Return a warning if it replaced one."""
+    """Save a context, which uses the CA's key if `token` is empty. Return a warning if it replaced one."""
     contexts = read_contexts()
     previous = contexts.contexts.get(name)
     contexts.contexts[name] = ClusterContext(
@@ -733,8 +738,12 @@ def _write_admin_context(name: str, authority: Path, plan: ClusterPlan, token: s
         token=token,
         uses_ca_key=not token,
     )
-    contexts.current = name
-    write_contexts(contexts, replaced_name=name)
+    if _runs_beside_production(plan):
+        # This comes first, so that a crash cannot leave the new context without the guard.
+        require_selection(name)
+        write_contexts(contexts, replaced_name=name)
+    else:
+        select_context(contexts, name, replaced_name=name)
     if previous is None or (previous.cluster, previous.ca) == (plan.node_addresses, str(authority / AUTHORITY)):
         return []
     warning = (
@@ -745,18 +754,19 @@ def _write_admin_context(name: str, authority: Path, plan: ClusterPlan, token: s
     return [warning]
 
 
-def _format_next_command(plan: ClusterPlan, prepared: PreparedRepositories) -> str:
+def _format_next_command(context: str, plan: ClusterPlan, prepared: PreparedRepositories) -> str:
     """Return the command that the operator should run after starting the daemons."""
     if plan.hosts:
-        return _format_restore_command(plan, prepared) if plan.await_restore else _format_policy_command(plan)
+        return _format_restore_command(context, plan, prepared) if plan.await_restore else _format_policy_command(plan)
     if plan.await_restore:
         return "kubectl wait --for condition=Complete job --selector app=quiesce-restore --timeout 24h"
     return "kubectl exec deployment/quiesce-coordinator -- quiesce policies"
 
 
-def _format_restore_command(plan: ClusterPlan, prepared: PreparedRepositories) -> str:
+def _format_restore_command(context: str, plan: ClusterPlan, prepared: PreparedRepositories) -> str:
     name, source_cluster = prepared.choose_source(plan)
-    command = "quiesce restore --standby" if plan.standby else "quiesce restore --at end"
+    command = f"quiesce --context {context}" if _runs_beside_production(plan) else "quiesce"
+    command += " restore --standby" if plan.standby else " restore --at end"
     # The restore chooses `default` by itself, unless it would compare it with a repository that cannot be read.
     is_implied = name == DEFAULT_REPOSITORY and not plan.standby and prepared.opened.keys() == plan.repositories.keys()
     if name and not is_implied:
@@ -781,7 +791,14 @@ def _format_next_steps(
             access = f"Until it has a user's token, it authenticates with {directory / CERTIFICATES_DIRECTORY}/ca.key."
         else:
             access = f"It has the token of the user `{FIRST_ADMIN}`."
-        lines.append(f"The current context is now `{context}`. {access}")
+        if _runs_beside_production(plan):
+            lines.append(f"Context `{context}` was added. {access}")
+            lines.append(
+                f"The current context is still `{read_contexts().current_name}`. Until you next select a context, "
+                "commands that make changes need --context."
+            )
+        else:
+            lines.append(f"The current context is now `{context}`. {access}")
     kit_file = directory / DEFAULT_KIT_FILE
     lines += ["", f"1. Store {kit_file} off-site. {read_kit(kit_file).describe_secrecy()}"]
     if plan.hosts:

@@ -169,7 +169,12 @@ def _describe_store_problem(status: NodeStatus) -> str:
     return ""
 
 
-@nodes_group.command(name="level", cls=MutatingCommand)
+class _LevelCommand(MutatingCommand):
+    def needs_selected_context(self, ctx: click.Context) -> bool:
+        return ctx.params["hold"] is not None
+
+
+@nodes_group.command(name="level", cls=_LevelCommand)
 @click.option(
     "--hold/--rise",
     "hold",

@@ -245,7 +245,13 @@ def _check_free_space(file: IO[bytes]) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
-@click.command(name="import", cls=MutatingCommand)
+class _ImportCommand(MutatingCommand):
+    def get_target(self, ctx: click.Context) -> str | None:
+        addresses = super().get_target(ctx)
+        return ctx.params["coordinator"] if addresses and ctx.params["via_coordinator"] else addresses
+
+
+@click.command(name="import", cls=_ImportCommand)
 @click.argument("file", type=click.Path(path_type=Path))
 @click.option(
     "--database", required=True, metavar="NAME", shell_complete=complete_databases,
