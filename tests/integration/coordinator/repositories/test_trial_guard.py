@@ -18,9 +18,11 @@ from quiesce.v1.snapshots_pb2 import DeleteSnapshotRequest
 from quiesce_coordinator.api.snapshots import SnapshotsService
 from quiesce_coordinator.cluster_state.documents import ConfirmedDocumentStore
 from quiesce_coordinator.repositories.known_repositories import KNOWN_REPOSITORIES, KnownRepository
+from quiesce_coordinator.upkeep.expiry import Expirer
 from quiesce_coordinator.upkeep.pruner import Pruner
 from quiesce_coordinator.upkeep.queue import WorkQueue
 from quiesce_core.repository import Repository, open_repository
+from quiesce_core.repository.archive.window import compute_window
 from tests.support.cluster.backups import BackupCluster
 from tests.support.coordinator.parts import make_context, make_monitor
 from tests.support.coordinator.policies import Coordinator, serving
@@ -156,3 +158,20 @@ async def test_nothing_is_deleted_until_a_policy_is_resumed(
     for delete in deletions:
         await delete()
     assert [manifest.snapshot_id for manifest in repository.list_snapshots()] == ["production-1"]
+
+
+async def test_handed_over_snapshot_does_not_expire_in_a_trial(
+    client: AsyncCoordinator, coordinator: Coordinator, repository: Repository
+) -> None:
+    expiring = publish_empty_snapshot(repository, "production", 2, keep_for_ms=1)
+    newest = publish_empty_snapshot(repository, "production", 3)
+    context = make_context(coordinator.cluster, coordinator.repositories, lambda: expiring.keep_until_ms + DAY_MS)
+    expirer = Expirer(context, Pruner(context, mock.AsyncMock(return_value=0), DAY_MS, lambda: None), lambda: None)
+    await context.lineage_checker.adopt_snapshots([newest])
+    await expirer.observe(compute_window(repository), context.repositories.get("default"), [])
+    [expiry] = expirer.plan([], await context.lineage_checker.load_decisions())
+    await expiry.run()
+    assert expiring in repository.list_snapshots()
+    await client.policies.create("nightly", every=DAY)
+    await expiry.run()
+    assert expiring not in repository.list_snapshots()
