@@ -4,6 +4,7 @@ import gc
 import os
 import signal
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 from unittest import mock
 
@@ -13,6 +14,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
 from dev.harness.paths import ROOT
+from quiesce_core.repository.storage.protection import ACCOUNTS_KEY_VARIABLE
 from tests.support.graph_export import write_graph_export
 from tests.support.sampling import EXHAUSTIVE, examples
 
@@ -60,6 +62,13 @@ def project_root() -> Path:
 def graph_export(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """An export with 500 vertices and 10,000 edges."""
     return write_graph_export(tmp_path_factory.mktemp("exports") / "graph.json.gz")
+
+
+@pytest.fixture(autouse=True)
+def _without_accounts_key() -> Iterator[None]:
+    """A test that runs `quiesce up` in this process must not make later tests back up users."""
+    yield
+    os.environ.pop(ACCOUNTS_KEY_VARIABLE, None)
 
 
 def pytest_collection() -> None:

@@ -10,6 +10,7 @@ from quiesce.v1.snapshots_pb2 import RestoreSnapshotRequest
 from quiesce_cli.terminal.output import Output
 from quiesce_cli.terminal.source.point import print_origin
 from quiesce_coordinator.jobs.restore_texts import describe_partial_cluster
+from quiesce_core.repository.keys.accounts_key import ACCOUNTS_KEY_FILE, get_accounts_key_path
 from quiesce_core.snapshot.manifest import NO_DIGEST, DatabaseSummary, Manifest, UserTableSummary, decode_manifest
 from quiesce_core.snapshot.omissions import NEVER_INCLUDED, describe_omissions
 
@@ -172,10 +173,7 @@ class RestoreSummary:
         if not self.manifest.complete:
             texts.append("the old cluster's other databases, because the backup included only selected databases")
         if self.manifest.user_table is not None and not self.plan.with_users:
-            reason = "staging" if self.plan.staging else "--without-users"
-            texts.append(
-                f"users, with their passwords and tokens ({reason}). Create new ones: quiesce users create --help"
-            )
+            texts.append(self._describe_omitted_users(self.manifest.user_table))
         if revocations := self.plan.revoked_access.users:
             texts.append(
                 f"access that was revoked later: {'; '.join(map(_describe_revocation, revocations))}. If you are "
@@ -186,6 +184,16 @@ class RestoreSummary:
             texts.append(f"any policy changes made after the snapshot ({snapshot_time})")
         return [*texts, *describe_omissions(self.manifest)]
 
+    def _describe_omitted_users(self, user_table: UserTableSummary) -> str:
+        if user_table.key_id and not (self.plan.staging or self.request.exclusions.users):
+            return (
+                f"users, with their passwords and tokens, because {get_accounts_key_path()} lacks their key. Add the "
+                f"key from the `{ACCOUNTS_KEY_FILE}` that `quiesce up` used, and restore again. Or create new users: "
+                "quiesce users create --help"
+            )
+        reason = "staging" if self.plan.staging else "--without-users"
+        return f"users, with their passwords and tokens ({reason}). Create new ones: quiesce users create --help"
+
     def _list_warnings(self) -> list[str]:
         """Return warnings about users who could not be restored, and about revocations that the restore cannot know."""
         user_table = self._get_user_table()
@@ -195,7 +203,8 @@ class RestoreSummary:
         if user_table.lost_users:
             warnings.append(
                 f"these users could not be restored: {escape_to_single_line(', '.join(user_table.lost_users))}. Their "
-                "latest changes passed through an unencrypted repository, which stores no passwords or tokens. "
+                "latest changes passed through an unencrypted repository, which stores passwords and tokens only with "
+                "an accounts key. That key is missing, or none was used. "
                 "Recreate the users, or restore from another encrypted repository."
             )
 

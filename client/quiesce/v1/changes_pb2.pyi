@@ -682,7 +682,7 @@ class WatchRequest(_message.Message):
     max_response_bytes: _builtins.int
     """The maximum message size in bytes. Defaults to 4 MiB. Must be at least 1 KiB."""
     with_secrets: _builtins.bool
-    """Include `AccountChange.secret`. Used by the archiver for encrypted repositories, and ignored by Watch."""
+    """Include `AccountChange.secret`. Used by the archiver if it can encrypt the secret, and ignored by Watch."""
     @_builtins.property
     def after(self) -> Global___WatchToken:
         """Send the changes after this position. Use `token` from an earlier response, or `watch_token` from a scan or view.

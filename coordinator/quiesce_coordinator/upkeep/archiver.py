@@ -45,6 +45,7 @@ from quiesce_core.repository.archive.archive_format import (
     get_group,
 )
 from quiesce_core.repository.archive.coverage import summarize_full_groups
+from quiesce_core.repository.keys.accounts_key import is_accounts_key_enabled
 from quiesce_core.repository.storage.waiting import describe_outage, start_in_thread, wait_for_repositories
 from quiesce_core.server.daemon_client import DaemonClient
 
@@ -158,9 +159,10 @@ class Archiver:
         return self._client.admin.watch_all(None if after is None else WatchToken(self._task.cluster_id, after))
 
     def _watch_for_archive(self, archive: Archive, after: ChangePosition) -> AsyncIterator[WatchResponse]:
-        """Stream the changes to archive. Credential hashes are requested only if the repository is encrypted."""
+        """Stream the changes to archive. Credential hashes are requested only if they will be stored encrypted."""
         token = WatchToken(self._task.cluster_id, after)
-        return self._client.admin.watch_all(token, with_secrets=archive.repository.encrypted is not None)
+        with_secrets = archive.repository.encrypted is not None or is_accounts_key_enabled()
+        return self._client.admin.watch_all(token, with_secrets=with_secrets)
 
     async def _resume(self, archive: Archive) -> tuple[ArchiveEnd, AsyncIterator[WatchResponse]]:
         """Determine where to resume, and return the end of the archive and a stream of the changes after it.

@@ -43,7 +43,7 @@ from quiesce_core.daemon.child_protocol import (
 )
 from quiesce_core.daemon.fork_server import ForkedChild, fork_server
 from quiesce_core.daemon.process import NOTIFY_SOCKET, log_event
-from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE, PLAIN_VARIABLE
+from quiesce_core.repository.storage.protection import ACCOUNTS_KEY_VARIABLE, KEY_FILE_VARIABLE, PLAIN_VARIABLE
 from quiesce_core.server.daemon_certificate import (
     CERTIFICATES_VARIABLE,
     CLOSES_SECURITY_VARIABLE,
@@ -69,7 +69,15 @@ _OUTPUT_BYTES = 4096
 _MACHINE_MEMORY_BYTES = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
 # The only QUIESCE_ variables that children inherit: repository encryption, the daemon's credentials, and test hooks.
 _INHERITED_VARIABLES = frozenset(
-    (KEY_FILE_VARIABLE, PLAIN_VARIABLE, CERTIFICATES_VARIABLE, INSECURE_VARIABLE, failpoints.ENVIRONMENT, TEST_VARIABLE)
+    (
+        KEY_FILE_VARIABLE,
+        PLAIN_VARIABLE,
+        ACCOUNTS_KEY_VARIABLE,
+        CERTIFICATES_VARIABLE,
+        INSECURE_VARIABLE,
+        failpoints.ENVIRONMENT,
+        TEST_VARIABLE,
+    )
 )
 
 

@@ -93,6 +93,8 @@ _ManifestCache = dict[ObjectInfo, Manifest | None]
 _MANIFEST_CACHES: dict[tuple[str, Protection], _ManifestCache] = {}
 # A nonce of this length is added to a content-addressed object that needs a different name.
 NONCE_BYTES = 16
+# From this cluster level on, no rollback leads to a version without the accounts key.
+_ACCOUNTS_KEY_LEVEL = 6
 
 
 class ObjectLockSettings(NamedTuple):
@@ -407,12 +409,17 @@ class Repository:
         return self.adapt_manifest(manifest), data
 
     def adapt_manifest(self, manifest: Manifest) -> Manifest:
-        """Drop the user table from a manifest if this repository is not encrypted.
+        """Drop the user table from a manifest, unless this repository or the accounts key encrypts the table.
 
         Anyone who can write to an unencrypted repository can forge its manifests. A forged manifest must not create
-        users in a restore, or make a repair fetch the user table from an encrypted copy.
+        users in a restore, or make a repair fetch a plaintext user table from an encrypted copy.
         """
-        return manifest if self.encrypted else replace(manifest, user_table=None)
+        if manifest.user_table is not None and manifest.user_table.key_id:
+            # Version 0.7.0 ignores such a table in an unencrypted repository, but misses it in an encrypted one.
+            keeps_table = not self.encrypted or manifest.source.level >= _ACCOUNTS_KEY_LEVEL
+        else:
+            keeps_table = self.encrypted is not None
+        return manifest if keeps_table else replace(manifest, user_table=None)
 
     def publish_manifest(self, manifest: Manifest, on_locked: Callable[[], None] = lambda: None) -> None:
         """Publish a snapshot atomically. All objects that the manifest references must already be stored.
@@ -628,8 +635,13 @@ def list_snapshot_tables(manifest: SnapshotContent) -> dict[str, TableSummary | 
         storage.format_table_name(manifest.table.digest): manifest.table
     }
     if manifest.user_table is not None:
-        tables[storage.format_user_table_name(manifest.user_table.digest)] = manifest.user_table
+        tables[get_user_table_name(manifest.user_table)] = manifest.user_table
     return tables
+
+
+def get_user_table_name(summary: UserTableSummary) -> str:
+    """Return the name of the object that a manifest's entry refers to."""
+    return storage.format_user_table_name(summary.digest, has_accounts_key=bool(summary.key_id))
 
 
 @ignore_read_guard()

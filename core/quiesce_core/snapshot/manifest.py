@@ -158,6 +158,8 @@ class UserTableSummary(msgspec.Struct, frozen=True, omit_defaults=True):
     token_count: Count
     # Whether the cluster's change log records later changes to users. Early versions did not archive them.
     changes_logged: bool = False
+    # The accounts key that encrypts the object, in hexadecimal. Empty if only the repository's encryption protects it.
+    key_id: Name = ""
     # Set only after archived changes are applied: the users that are omitted because their last change has no secret.
     lost_users: tuple[str, ...] = ()
 
@@ -242,7 +244,7 @@ class SnapshotContent(msgspec.Struct, frozen=True, kw_only=True):
     databases: Annotated[list[DatabaseSummary], msgspec.Meta(max_length=DATABASES)]
     table: TableSummary
     packs: list[PackSummary]
-    # None if users are not included, for example in an unencrypted repository or a backup of selected databases.
+    # None if users are not included, for example in a backup of selected databases.
     user_table: UserTableSummary | None = None
     totals: Totals
     format: int = FORMAT_VERSION

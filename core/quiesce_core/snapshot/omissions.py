@@ -19,8 +19,9 @@ def describe_omissions(manifest: SnapshotState) -> list[str]:
     omissions = []
     if manifest.user_table is None:
         omissions.append(
-            "users, with their passwords and tokens. Only a snapshot of all databases in an encrypted repository "
-            "includes them. Create them again: quiesce users create --help"
+            "users, with their passwords and tokens. A snapshot includes them only if it has all databases, and if its "
+            "repository is encrypted or its cluster ran under `quiesce up`. Create them again: "
+            "quiesce users create --help"
         )
     for index in source.unbuilt_indexes:
         reason = "its build had failed" if index.failed else "it was being built"

@@ -57,6 +57,7 @@ from quiesce_core.repository.snapshots.names import find_snapshot
 from quiesce_core.repository.snapshots.point_pages import PointPage
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint, SnapshotDatabase, pin_base_snapshot
 from quiesce_core.repository.snapshots.restore_check import check_exclusions, read_restored_accounts
+from quiesce_core.repository.snapshots.users import lacks_accounts_key
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.request_pool import RequestPool
 from quiesce_core.schema.changes import build_new_database, change_schema, check_database_name
@@ -200,6 +201,9 @@ def restore_node(
         # This function may be retried, so delete whatever the previous call loaded.
         data.begin_initialization(for_restore=True)
         current = RestoreProgress(step=RestoreStep.RESTORE_STEP_LOAD, exclusions=exclusions or RestoreExclusions())
+        if not with_users and lacks_accounts_key(manifest):
+            # A real restore would succeed without the users, so a drill must not condemn the records.
+            current.exclusions.users = True
         with pin_base_snapshot(source, manifest, f"node {node_id} loads it", _warn_unpinned) as open_recovery_point:
             point = open_recovery_point(
                 until=until, temporary_directory=data_directory, on_progress=lambda: report_progress(current)

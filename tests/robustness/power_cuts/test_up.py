@@ -20,6 +20,7 @@ _CUTS = [
     ("*/certs/.ca.crt.*", 1),
     ("*/work", 1),
     ("*/cluster.json.part", 1),
+    ("*/.accounts.key.*", 1),
     ("*/certs/.ca.key.*", 1),
     ("*/certs/node-2/.tls.crt.*", 1),
     *(("*/shop/node-*", number) for number in (1, 4, 8, 16, 32, 64)),

@@ -68,7 +68,7 @@ def _list_healthy_texts(topic: Topic, conditions: Sequence[Condition], report: H
                 continue
             line = f"Repository {status.name} is {format_protection(status.actual.encrypted, status.actual.lock_days)}"
             if not status.actual.encrypted:
-                line += ". Its snapshots contain no users"
+                line += ". It stores users only under `quiesce up`"
             lines.append(line)
         return lines
 

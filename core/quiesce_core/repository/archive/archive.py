@@ -266,7 +266,8 @@ class Archive:
             restore_points=tuple(restore_points),
         )
 
-        content, secrets = archive_format.separate_secrets(changes, messages)
+        is_encrypted = self.repository.encrypted is not None
+        content, secrets = archive_format.separate_secrets(changes, messages, is_repository_encrypted=is_encrypted)
         header, data = archive_format.encode_object(
             ChangeFileHeader,
             content,
@@ -520,7 +521,7 @@ class Archive:
         """Yield all changes after a position, up to and including `until` (default: the end), in bounded memory.
 
         Hidden changes are included. `database_id` restricts the result to one database. `with_secrets` fills in
-        `AccountChange.secret`, unless the file passed through an unencrypted repository.
+        `AccountChange.secret`, as `decode_with_secrets` does.
 
         Raises:
             ChangesNotArchived: the archive does not cover the range. This is raised before any change is yielded.
@@ -539,13 +540,13 @@ class Archive:
             return not all(change.HasField("account") for change in changes)
 
     def decode_with_secrets(self, file: ChangeFile) -> Iterator[Change]:
-        """Like `decode_changes`, but fill in `AccountChange.secret` unless the file's secrets were erased."""
+        """Like `decode_changes`, but fill in `AccountChange.secret` unless it was erased or its key is missing."""
         with self.report_damage(self.format_name(file.header.number)):
             secrets = iter(file.decode_secrets())
         for change in self.decode_changes(file):
             if change.HasField("account"):
-                # This also overwrites any secret inside the frame, which can occur only in a forged file.
-                change.account.secret = next(secrets, b"")
+                # This also overwrites a plaintext secret inside the frame, which can occur only in a forged file.
+                change.account.secret = next(secrets, b"") or archive_format.decrypt_secret(change.account)
             yield change
 
     def check_base(self, snapshot: Manifest) -> None:

@@ -4,7 +4,8 @@ Both kinds of object consist of a JSON header and one LZ4 frame. The header cont
 protected by its own digest. A header can therefore be verified on its own, and its digest identifies the whole object.
 
 The *secrets*, the hashes of users' credentials, follow the frame. An unencrypted repository stores zeros in their
-place, so that every copy of a file has the same header and the same size.
+place, so that every copy of a file has the same header and the same size. A secret that the accounts key encrypts is
+safe in every copy, so it stays in the frame.
 """
 
 import re
@@ -20,8 +21,9 @@ from google.protobuf.message import DecodeError
 
 from quiesce.records.changes import ChangePosition, remove_secret
 from quiesce.text import MINUTE_MS
-from quiesce.v1.changes_pb2 import Change
+from quiesce.v1.changes_pb2 import AccountChange, Change
 from quiesce_core.repository.archive.clocks import ClockJump
+from quiesce_core.repository.keys.accounts_key import AccountsKey, read_accounts_key_for_backup, read_accounts_keys
 from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.containers import MalformedObject, compute_digest, decompress_frame
 from quiesce_core.snapshot.manifest import Count, Manifest, Time
@@ -232,15 +234,38 @@ def count_changes_by_minute(changes: Sequence[Change]) -> dict[int, int]:
     return dict(Counter(change.time_ms // MINUTE_MS for change in changes))
 
 
-def separate_secrets(changes: Sequence[Change], messages: Sequence[bytes]) -> tuple[list[bytes], list[bytes]]:
-    """Split serialized changes into messages without secrets, and the secrets. `messages` must match `changes`."""
+def separate_secrets(
+    changes: Sequence[Change], messages: Sequence[bytes], *, is_repository_encrypted: bool
+) -> tuple[list[bytes], list[bytes]]:
+    """Split serialized changes into messages without plaintext secrets, and the secrets that follow the frame.
+
+    `messages` must match `changes`.
+    """
     content = list(messages)
-    secrets = []
-    for index, change in enumerate(changes):
-        if change.HasField("account"):
-            content[index] = remove_secret(content[index])
-            secrets.append(change.account.secret)
+    indexes = [index for index, change in enumerate(changes) if change.HasField("account")]
+    key = read_accounts_key_for_backup() if indexes and not is_repository_encrypted else None
+    for index in indexes:
+        content[index] = remove_secret(content[index]) if key is None else _encrypt_secret(content[index], key)
+    secrets = [changes[index].account.secret for index in indexes] if key is None else []
     return content, secrets
+
+
+def _encrypt_secret(message: bytes, key: AccountsKey) -> bytes:
+    change = Change.FromString(message)
+    if change.account.secret:
+        change.account.secret = key.encrypt(_format_secret_name(change.account), change.account.secret)
+    return change.SerializeToString(deterministic=True)
+
+
+def decrypt_secret(stored: AccountChange) -> bytes:
+    """Return the secret of a change from a frame. It is empty if it is absent or forged, or if its key is missing."""
+    keys = read_accounts_keys() if stored.secret else []
+    secrets = (key.decrypt(_format_secret_name(stored), stored.secret) for key in keys)
+    return next(filter(None, secrets), b"")
+
+
+def _format_secret_name(change: AccountChange) -> str:
+    return f"users/{change.name}"
 
 
 def encode_object[Header: ObjectHeader](

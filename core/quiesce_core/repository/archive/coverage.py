@@ -457,6 +457,8 @@ def _summarize_files(archive: Archive, headers: Sequence[ChangeFileHeader]) -> l
                 change.ClearField("key_owners")
                 if change.HasField("schema"):
                     change.schema.ClearField("definition")
+                if change.HasField("account"):
+                    change.account.ClearField("secret")
                 message = change.SerializeToString()
                 files[file.header.number].messages.append(message)
                 total_bytes += len(message)

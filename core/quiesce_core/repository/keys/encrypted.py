@@ -226,24 +226,7 @@ class EncryptedStore:
             raise RepositoryUnusable(repository=self.location, detail=detail)
 
     def _encrypt(self, name: str, data: bytes) -> bytes:
-        """Return the stored form of an object, encrypted with the newest master key."""
-        newest_key = self.keyring.master_keys[-1]
-        salt = blake3(name.encode() + b"\0", key=_derive_subkey(newest_key.key, "salt")).update(data).digest()
-        cipher = self._build_cipher(name, newest_key.key, salt)
-        chunk_count = max(1, -(-len(data) // _CHUNK_BYTES))
-        ciphertext = bytearray(_HEADER_BYTES + len(data) + chunk_count * _TAG_BYTES)
-        ciphertext[:_HEADER_BYTES] = _MAGIC + newest_key.id + salt
-
-        plaintext = memoryview(data)
-        target = memoryview(ciphertext)
-        offset = _HEADER_BYTES
-        for chunk_index in range(chunk_count):
-            chunk = plaintext[chunk_index * _CHUNK_BYTES : (chunk_index + 1) * _CHUNK_BYTES]
-            end = offset + len(chunk) + _TAG_BYTES
-            nonce = _build_nonce(chunk_index, last=chunk_index == chunk_count - 1)
-            cipher.encrypt_into(nonce, chunk, None, target[offset:end])
-            offset = end
-        return bytes(ciphertext)
+        return encrypt_object(self.keyring.master_keys[-1], name, data)
 
     def _decrypt(self, name: str, header: bytes, chunks: memoryview, first_chunk: int, *, last: bool) -> bytes:
         """Authenticate and decrypt consecutive chunks of an object. Raises DamagedObject if that fails.
@@ -263,25 +246,60 @@ class EncryptedStore:
         if not header.startswith(_MAGIC) or len(header) < _HEADER_BYTES or key is None or len(chunks) < _TAG_BYTES:
             raise self._build_damage_error(name, "it is not encrypted with any of this repository's keys")
 
-        cipher = self._build_cipher(name, key, header[-_SALT_BYTES:])
-        chunk_count = -(-len(chunks) // _SEALED_CHUNK_BYTES)
-        data = bytearray(len(chunks) - chunk_count * _TAG_BYTES)
-        target = memoryview(data)
-        try:
-            for chunk_index in range(chunk_count):
-                sealed_chunk = chunks[chunk_index * _SEALED_CHUNK_BYTES : (chunk_index + 1) * _SEALED_CHUNK_BYTES]
-                offset = chunk_index * _CHUNK_BYTES
-                nonce = _build_nonce(first_chunk + chunk_index, last=last and chunk_index == chunk_count - 1)
-                cipher.decrypt_into(nonce, sealed_chunk, None, target[offset : offset + len(sealed_chunk) - _TAG_BYTES])
-        except InvalidTag, ValueError:
-            raise self._build_damage_error(name, "decryption failed, so it was modified or renamed") from None
-        return bytes(data)
-
-    def _build_cipher(self, name: str, key: bytes, salt: bytes) -> AESGCM:
-        return AESGCM(blake3(salt + name.encode(), key=_derive_subkey(key, "content")).digest())
+        data = _decrypt_chunks(_build_cipher(name, key, header[-_SALT_BYTES:]), chunks, first_chunk, last=last)
+        if data is None:
+            raise self._build_damage_error(name, "decryption failed, so it was modified or renamed")
+        return data
 
     def _build_damage_error(self, name: str, detail: str) -> DamagedObject:
         return DamagedObject(object=self.to_stored_name(name), repository=self.location, detail=detail)
+
+
+def encrypt_object(master_key: MasterKey, name: str, data: bytes) -> bytes:
+    """Return the stored form of an object."""
+    salt = blake3(name.encode() + b"\0", key=_derive_subkey(master_key.key, "salt")).update(data).digest()
+    cipher = _build_cipher(name, master_key.key, salt)
+    chunk_count = max(1, -(-len(data) // _CHUNK_BYTES))
+    ciphertext = bytearray(_HEADER_BYTES + len(data) + chunk_count * _TAG_BYTES)
+    ciphertext[:_HEADER_BYTES] = _MAGIC + master_key.id + salt
+
+    plaintext = memoryview(data)
+    target = memoryview(ciphertext)
+    offset = _HEADER_BYTES
+    for chunk_index in range(chunk_count):
+        chunk = plaintext[chunk_index * _CHUNK_BYTES : (chunk_index + 1) * _CHUNK_BYTES]
+        end = offset + len(chunk) + _TAG_BYTES
+        nonce = _build_nonce(chunk_index, last=chunk_index == chunk_count - 1)
+        cipher.encrypt_into(nonce, chunk, None, target[offset:end])
+        offset = end
+    return bytes(ciphertext)
+
+
+def decrypt_object(master_key: MasterKey, name: str, ciphertext: bytes) -> bytes | None:
+    """Return the content of a whole object, or None if it was modified, or has another key or name."""
+    if not ciphertext.startswith(_MAGIC + master_key.id) or len(ciphertext) < _HEADER_BYTES + _TAG_BYTES:
+        return None
+    cipher = _build_cipher(name, master_key.key, ciphertext[_HEADER_BYTES - _SALT_BYTES : _HEADER_BYTES])
+    return _decrypt_chunks(cipher, memoryview(ciphertext)[_HEADER_BYTES:], 0, last=True)
+
+
+def _decrypt_chunks(cipher: AESGCM, chunks: memoryview, first_chunk: int, *, last: bool) -> bytes | None:
+    chunk_count = -(-len(chunks) // _SEALED_CHUNK_BYTES)
+    data = bytearray(len(chunks) - chunk_count * _TAG_BYTES)
+    target = memoryview(data)
+    try:
+        for chunk_index in range(chunk_count):
+            sealed_chunk = chunks[chunk_index * _SEALED_CHUNK_BYTES : (chunk_index + 1) * _SEALED_CHUNK_BYTES]
+            offset = chunk_index * _CHUNK_BYTES
+            nonce = _build_nonce(first_chunk + chunk_index, last=last and chunk_index == chunk_count - 1)
+            cipher.decrypt_into(nonce, sealed_chunk, None, target[offset : offset + len(sealed_chunk) - _TAG_BYTES])
+    except InvalidTag, ValueError:
+        return None
+    return bytes(data)
+
+
+def _build_cipher(name: str, key: bytes, salt: bytes) -> AESGCM:
+    return AESGCM(blake3(salt + name.encode(), key=_derive_subkey(key, "content")).digest())
 
 
 def _derive_subkey(key: bytes, purpose: str, length: int = 32) -> bytes:

@@ -1,7 +1,7 @@
 """Copies snapshots from one repository to another. Only missing objects are transferred.
 
 Each repository keeps its own keys, so objects are decrypted when they are read, and re-encrypted for the target.
-The user table is never copied to an unencrypted target.
+A user table is copied to an unencrypted target only if the accounts key encrypts it.
 """
 
 import contextlib
@@ -122,7 +122,7 @@ def copy_snapshot(
         # This comes first, or the snapshot could appear in the target as the only one with its label.
         uses = list_name_uses(source, manifest.label, source.list_snapshots(on_damage=lambda _: None))
         record_name_uses(target, manifest.label, uses)
-    # This drops the user table if the target is not encrypted.
+    # This drops a user table that would be plaintext in the target.
     manifest = target.adapt_manifest(manifest)
     manifest_damaged = False
     is_already_published = False
@@ -213,7 +213,7 @@ def _log_missing_pin(error: QuiesceError) -> None:
 
 
 def _is_same_snapshot(first: Manifest, second: Manifest) -> bool:
-    # Ignore the user table, which a snapshot loses when it is copied through an unencrypted repository.
+    # Ignore the user table, which a snapshot can lose when it is copied through an unencrypted repository.
     return encode_manifest(replace(first, user_table=None)) == encode_manifest(replace(second, user_table=None))
 
 

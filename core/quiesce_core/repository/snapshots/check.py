@@ -28,9 +28,9 @@ from quiesce_core.repository.archive.archive_format import SummaryHeader
 from quiesce_core.repository.archive.clocks import subtract_intervals
 from quiesce_core.repository.archive.coverage import compute_coverage
 from quiesce_core.repository.archive.window import Timeline
-from quiesce_core.repository.repository import ObjectListing, Repository, list_objects_of_snapshots
+from quiesce_core.repository.repository import ObjectListing, Repository, get_user_table_name, list_objects_of_snapshots
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
-from quiesce_core.repository.snapshots.users import read_user_table
+from quiesce_core.repository.snapshots.users import verify_user_table
 from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.manifest import Manifest
 from quiesce_core.snapshot.pages import DATABASE_PAGE, PageTable
@@ -153,8 +153,8 @@ def _verify_tables(repository: Repository, manifest: Manifest, findings: Reposit
     with findings.collect_damage(storage.format_table_name(manifest.table.digest)):
         point = RecoveryPoint(repository, manifest)
     if manifest.user_table is not None:
-        with findings.collect_damage(storage.format_user_table_name(manifest.user_table.digest)):
-            read_user_table(repository, manifest)
+        with findings.collect_damage(get_user_table_name(manifest.user_table)):
+            verify_user_table(repository, manifest)
     return point
 
 

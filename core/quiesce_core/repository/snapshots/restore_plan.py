@@ -33,6 +33,7 @@ from quiesce_core.repository.snapshots.choice import ChosenPoint, PointRequest, 
 from quiesce_core.repository.snapshots.copies import NewerCopy, RepositorySource
 from quiesce_core.repository.snapshots.revocations import find_revoked_access
 from quiesce_core.repository.snapshots.targets import resolve_target
+from quiesce_core.repository.snapshots.users import lacks_accounts_key
 from quiesce_core.snapshot.manifest import LATEST, Manifest, PolicyDocument, encode_manifest
 from quiesce_core.snapshot.origin import build_origin
 
@@ -171,7 +172,7 @@ def plan_snapshot_restore(
     exclusions = RestoreExclusions(
         databases=request.exclusions.databases,
         indexes=request.exclusions.indexes,
-        users=request.exclusions.users or staging,
+        users=request.exclusions.users or staging or lacks_accounts_key(snapshot),
         staging=staging,
         revocations=request.exclusions.revocations,
     )

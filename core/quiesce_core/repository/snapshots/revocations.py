@@ -21,7 +21,7 @@ from quiesce_core.repository.archive.lineage_rule import LineageRule
 from quiesce_core.repository.archive.search import read_account_changes
 from quiesce_core.repository.archive.window import RecoveryWindow, Timeline, compute_window, get_snapshot_position
 from quiesce_core.repository.repository import Repository
-from quiesce_core.repository.snapshots.users import read_user_table
+from quiesce_core.repository.snapshots.users import lacks_accounts_key, read_user_table
 from quiesce_core.schema.accounts import TOKEN_ID_CHARACTERS, combine_rights
 from quiesce_core.schema.grants import find_grant
 from quiesce_core.snapshot.lineage import Lineage
@@ -133,7 +133,7 @@ def _read_end(timeline: Timeline, base: Manifest, position: ChangePosition, acco
     abandoned_ids = {snapshot_id for snapshot in timeline.snapshots for snapshot_id in snapshot.abandoned_snapshots}
     for snapshot in reversed(timeline.snapshots):
         is_same_log = (snapshot.snapshot_id in abandoned_ids) == (base.snapshot_id in abandoned_ids)
-        if get_snapshot_position(snapshot) <= position or snapshot.user_table is None:
+        if get_snapshot_position(snapshot) <= position or not _has_readable_users(snapshot):
             continue
         if is_same_log and timeline.build_base(snapshot) is not None:
             with suppress(DamagedObject):
@@ -167,7 +167,7 @@ def _read_inherited_accounts(timeline: Timeline, fork: ChangePosition, until: Ch
 
     The successor cannot have inherited any access that is newer than that snapshot.
     """
-    snapshots = [snapshot for snapshot in timeline.snapshots if snapshot.user_table is not None]
+    snapshots = [snapshot for snapshot in timeline.snapshots if _has_readable_users(snapshot)]
     earlier = [snapshot for snapshot in snapshots if get_snapshot_position(snapshot) <= fork]
     later = [snapshot for snapshot in snapshots if fork < get_snapshot_position(snapshot) <= until]
     for snapshot in earlier[-1:] + later:
@@ -177,6 +177,10 @@ def _read_inherited_accounts(timeline: Timeline, fork: ChangePosition, until: Ch
                 _replay_accounts(accounts, ChangeRange(timeline.archive, start, fork))
             return accounts
     return None
+
+
+def _has_readable_users(snapshot: Manifest) -> bool:
+    return snapshot.user_table is not None and not lacks_accounts_key(snapshot)
 
 
 def _read_snapshot_accounts(repository: Repository, snapshot: Manifest) -> _Accounts:

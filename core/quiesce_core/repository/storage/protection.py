@@ -18,6 +18,8 @@ from quiesce_core.base.paths import Bucket, parse_repository_address, strip_prof
 KEY_FILE_VARIABLE = "QUIESCE_KEY_FILE"
 # A comma-separated list of the repository addresses that may be unencrypted even though a key is configured.
 PLAIN_VARIABLE = "QUIESCE_PLAIN_REPOSITORIES"
+# The file whose key encrypts the users in an unencrypted repository: see keys/accounts_key.py.
+ACCOUNTS_KEY_VARIABLE = "QUIESCE_ACCOUNTS_KEY_FILE"
 
 
 class Protection(NamedTuple):

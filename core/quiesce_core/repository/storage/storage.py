@@ -619,6 +619,9 @@ _MANIFEST_SUFFIX = ".manifest"
 _PACK_SUFFIX = ".pack"
 _TABLE_SUFFIX = ".table"
 _USER_TABLE_SUFFIX = ".users"
+# For a table that the accounts key encrypts. With the same suffix, a forged manifest could make a repair fetch
+# plaintext hashes from an encrypted copy, and version 0.7.0 would collect the table as garbage.
+_ENCRYPTED_USER_TABLE_SUFFIX = ".encrypted-users"
 _DRILL_SUFFIX = ".drill"
 
 
@@ -632,9 +635,10 @@ def format_table_name(digest: str) -> str:
     return f"{TABLES}/{digest[:2]}/{digest}{_TABLE_SUFFIX}"
 
 
-def format_user_table_name(digest: str) -> str:
+def format_user_table_name(digest: str, *, has_accounts_key: bool) -> str:
     """Return the name of a user table."""
-    return f"{TABLES}/{digest[:2]}/{digest}{_USER_TABLE_SUFFIX}"
+    suffix = _ENCRYPTED_USER_TABLE_SUFFIX if has_accounts_key else _USER_TABLE_SUFFIX
+    return f"{TABLES}/{digest[:2]}/{digest}{suffix}"
 
 
 def format_manifest_name(snapshot_id: str) -> str:
@@ -670,5 +674,7 @@ def parse_drill_snapshot_id(name: str) -> str | None:
 def parse_content_digest(name: str) -> str | None:
     """Return the digest in the name of a pack or of a table, None for any other name."""
     digest = name.rpartition("/")[2].partition(".")[0]
-    names = format_pack_name(digest), format_table_name(digest), format_user_table_name(digest)
-    return digest if name in names else None
+    if name in (format_pack_name(digest), format_table_name(digest)):
+        return digest
+    has_accounts_key = name.endswith(_ENCRYPTED_USER_TABLE_SUFFIX)
+    return digest if name == format_user_table_name(digest, has_accounts_key=has_accounts_key) else None

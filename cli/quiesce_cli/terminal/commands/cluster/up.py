@@ -57,6 +57,7 @@ from quiesce_core.base.leases import find_drain_lease, is_in_service
 from quiesce_core.base.network import list_listener_hosts
 from quiesce_core.base.paths import parse_named_repositories
 from quiesce_core.base.waiting import poll_until
+from quiesce_core.repository.keys.accounts_key import enable_accounts_key, get_accounts_key_path
 from quiesce_core.repository.storage.storage import check_repository_user
 from quiesce_core.server.daemon_certificate import AUTHORITY, allow_plain_text, get_daemon_credentials, use_certificates
 from quiesce_core.server.server import open_listening_socket
@@ -174,6 +175,11 @@ def start_local_cluster(
             check_addresses_free(layout, metrics_port)
         if layout != existing_layout:
             write_layout(data, layout)
+        if enable_accounts_key():
+            output.print_message(
+                f"Created {get_accounts_key_path()}. From the next snapshot on, backups include the users, and a "
+                "restore needs this key to bring them back."
+            )
         if insecure:
             allow_plain_text()
         certificates = None if insecure else _issue_certificates(data / _CERTIFICATES_DIRECTORY, layout)
