@@ -217,7 +217,7 @@ def test_script_that_runs_twice_recovers_nothing_by_its_label(cluster: Cluster) 
 
     options = ("--database", DATABASE, "--class", "Person", "--yes")
     assert run(cluster, "recover", "before-script", *options).failure is AmbiguousLabel
-    answer = run(cluster, "recover", first["snapshot_id"], *options)
+    answer = run(cluster, "recover", first["snapshot_id"], *options, "--on-conflict", "overwrite")
     assert answer.code == 0, answer.error
     with cluster.client() as client:
         assert not list(client.database(DATABASE).query("SELECT FROM Person WHERE name = 'broken'"))

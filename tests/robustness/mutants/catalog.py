@@ -508,6 +508,13 @@ self.store.commit(self.pending.drain_to_batch(), state)
         changes={"ObjectListing(repository, unusable_names)": "ObjectListing(repository, ())"},
     ),
     Mutant(
+        "deletion-frees-a-label",
+        breaks="a label comes to mean a later snapshot once its first one is deleted",
+        kill="pytest tests/unit/core/repository/test_name_uses.py -k stays_ambiguous",
+        where="quiesce_core.repository.removal:_record_label",
+        changes={"[NameUse.from_manifest(manifest)]": "[]"},
+    ),
+    Mutant(
         "pruner-looks-before-it-announces",
         breaks="retention deletes change files under a running restore",
         kill="pytest tests/unit/core/repository/test_archive_upkeep.py -k while_pruning_starts",
