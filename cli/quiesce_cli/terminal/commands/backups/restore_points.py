@@ -20,7 +20,7 @@ from quiesce_cli.terminal.source.routes import open_route
 def restore_points_group() -> None:
     """Create and list restore points. They require continuous backup.
 
-    $ quiesce restore-points create before-migration
+    $ quiesce restore-points create before-v1.4.2
 
     A restore point is a name for a log position. You can use it wherever a point in time is accepted, for as long as
     the recovery window covers it.
@@ -40,7 +40,7 @@ def restore_points_group() -> None:
 def create_restore_point(output: Output, name: str | None, request_id: str, coordinator: str) -> None:
     """Name the current state, and wait until it is archived.
 
-    $ quiesce restore-points create before-migration
+    $ quiesce restore-points create before-v1.4.2
 
     This takes the same short time for a database of any size. When the command succeeds, the restore point survives
     the loss of the cluster. Copies of the repository receive it later.

@@ -210,7 +210,7 @@ def show_snapshot(output: Output, snapshot_id: str, source: Source) -> None:
     $ quiesce snapshots show latest
 
     Use `latest` to select the newest snapshot that includes all databases. In every command, you can abbreviate an id
-    to its random part, such as `3fa9c1` for `20261218T183000Z-3fa9c1`, or use a label that only one snapshot has.
+    to its random part, such as `3fa9c1` for `20261218T183000Z-3fa9c1`, or use a label that was used only once.
     """
     details = open_route(source).get(snapshot_id)
     summary = details.summary
