@@ -296,6 +296,20 @@ self.store.commit(self.pending.drain_to_batch(), state)
         changes={"fsync(synced)": "pass"},
     ),
     Mutant(
+        "staging-becomes-the-current-context",
+        breaks="production's backup script backs up the staging cluster",
+        kill="pytest tests/unit/cli/terminal/test_unselected_context.py -k stay_with_production",
+        where="quiesce_cli.terminal.commands.cluster.init:_write_admin_context",
+        changes={"_runs_beside_production(plan)": "False"},
+    ),
+    Mutant(
+        "console-writes-without-a-selected-context",
+        breaks="a script that masks staging data changes production",
+        kill="pytest tests/unit/cli/terminal/test_unselected_context.py -k console",
+        where="quiesce_cli.terminal.console.interpreter:Interpreter.run",
+        changes={"_changes_session_cluster(statement)": "False"},
+    ),
+    Mutant(
         "file-content-is-never-synced",
         breaks="a power cut empties contexts, keys and the files of hosts",
         kill=f"{_POWER_CUTS}/test_commands.py::test_command_can_be_rerun_after_power_cut[ext4-init]",

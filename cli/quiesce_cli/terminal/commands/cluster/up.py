@@ -26,7 +26,7 @@ from click.core import ParameterSource
 from quiesce.addresses import join_address, split_address, to_client_address, to_internal_address
 from quiesce.client import AsyncClient
 from quiesce.client.admin import to_status_protos
-from quiesce.contexts import LOCAL, ClusterContext, read_contexts
+from quiesce.contexts import LOCAL, ClusterContext, read_contexts, read_unselected_context
 from quiesce.durations import POLL_S, QUICK_TIMEOUT_S
 from quiesce.errors import (
     AddressInUse,
@@ -399,7 +399,7 @@ def _format_welcome(
         commands.append("backup")
     name = access["context"]
     # This command does not switch the current context, which other terminals and scripts may be using.
-    is_current = read_contexts().current_name == name
+    is_current = read_contexts().current_name == name and read_unselected_context() is None
     context_option = "" if is_current and _is_default_cluster(layout) else f" --context {name}"
     lines += [f"  quiesce {command}{context_option}" for command in commands]
     if not is_current:
