@@ -23,6 +23,7 @@ from quiesce.rpc import methods_pb2
 from quiesce.rpc.method import RpcCall, RpcMethod
 from quiesce.v1.node_pb2 import Member
 from quiesce_cli.terminal.main import cli, run
+from quiesce_core.repository import open_repository
 from tests.support.e2e.people import make_database
 
 Capture = pytest.CaptureFixture[str]
@@ -91,6 +92,7 @@ class ClusterWithSnapshots:
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterWithSnapshots]:
     with Cluster(tmp_path_factory.mktemp("site"), size=1, repositories=["offsite"]) as cluster:
+        open_repository(cluster.directory / "offsite", create=True)
         with cluster.client() as client, cluster.backups() as backups:
             make_database(client, 5, database="shop")
             labels = (_UNIQUE_LABEL, _SHARED_LABEL, _SHARED_LABEL)
