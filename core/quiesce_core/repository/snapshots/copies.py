@@ -73,6 +73,8 @@ class NewerCopy(NamedTuple):
 
     name: str
     end_ms: int
+    # Whether that data includes archived changes, rather than only snapshots.
+    is_archived: bool
 
 
 def open_copies(
@@ -192,7 +194,7 @@ def find_newer_copy(
     That history is the snapshot's timeline. `with_descendants` adds the later timelines with the same cluster name.
     """
     newer = [
-        NewerCopy(other.name, _find_end_ms(timeline))
+        NewerCopy(other.name, _find_end_ms(timeline), _has_archive_after(timeline, copy.find_end(timeline.id)))
         for other in others
         if other is not copy
         for timeline in other.window.timelines.values()
@@ -222,6 +224,10 @@ def _has_data_after(timeline: Timeline, position: ChangePosition) -> bool:
         ):
             return next(changes, None) is not None
     return True
+
+
+def _has_archive_after(timeline: Timeline, position: ChangePosition) -> bool:
+    return any(span.until > position for span in timeline.coverage.spans)
 
 
 def _find_end_ms(timeline: Timeline) -> int:

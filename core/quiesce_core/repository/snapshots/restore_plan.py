@@ -251,8 +251,10 @@ def _find_later_changes(chosen: ChosenPoint, wanted: PointRequest) -> bool:
     if not snapshot.complete:
         return False
     is_latest = wanted.name == LATEST
-    if is_latest and chosen.newer_copy is not None and chosen.could_mean_newer_copy:
-        raise LaterChangesExist(time=format_time(chosen.newer_copy.end_ms), snapshot_id=snapshot.snapshot_id)
+    newer = chosen.newer_copy if chosen.could_mean_newer_copy else None
+    # A caller who names a policy expects that other policies have newer snapshots.
+    if is_latest and newer is not None and (newer.is_archived or not wanted.policy):
+        raise LaterChangesExist(time=format_time(newer.end_ms), snapshot_id=snapshot.snapshot_id)
     try:
         end = resolve_target(
             chosen.repository, _END, snapshot_id=snapshot.snapshot_id, source_cluster=wanted.source_cluster

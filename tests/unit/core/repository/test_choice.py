@@ -104,6 +104,13 @@ def test_latest_of_a_policy_is_refused_if_its_other_repository_has_later_changes
     assert plan(repositories, policy="weekly").to_message().newer_repository == "default"
 
 
+def test_latest_of_a_policy_ignores_newer_snapshots_of_others(repositories: Repositories) -> None:
+    back_up(repositories["default"], 1, 1, policy="nightly")
+    back_up(repositories["offsite"], 20, 20, policy="nightly")
+    back_up(repositories["default"], 30, 30)
+    assert plan(repositories, policy="nightly").snapshot.snapshot_id == "shop-20"
+
+
 def test_named_copy_says_that_it_lags(moved: Repositories) -> None:
     message = plan(moved, repository="default", at=END).to_message()
     assert (message.point.position.index, message.newer_repository) == (10, "offsite")
