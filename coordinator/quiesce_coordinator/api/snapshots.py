@@ -14,7 +14,7 @@ import msgspec
 
 from quiesce.addresses import to_client_address
 from quiesce.client.retries import describe_failure
-from quiesce.durations import POLL_S
+from quiesce.durations import POLL_S, QUICK_TIMEOUT_S
 from quiesce.errors import (
     DamagedObject,
     InvalidRequest,
@@ -60,7 +60,6 @@ from quiesce_core.repository import Repository, markers
 from quiesce_core.repository.maintenance.summary import read_snapshot_details
 from quiesce_core.repository.removal import pin_snapshot, read_pin_reasons, remove_for_operator, unpin_snapshot
 from quiesce_core.repository.snapshots.choice import choose_point
-from quiesce_core.repository.snapshots.names import find_snapshot
 from quiesce_core.repository.snapshots.restore_check import check_restorable
 from quiesce_core.repository.snapshots.restore_plan import (
     PlannedRestore,
@@ -397,8 +396,17 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
 
     async def _find_snapshot_id(self, repository: RepositoryHandle, name: str, source_cluster: str = "") -> str:
         """Resolve a name. A short id may also refer to a snapshot that is reported as missing."""
+        lineage = None
+        if name == LATEST and not source_cluster:
+            # A pin must not protect a trial's snapshot in place of the cluster's own. Without a running cluster,
+            # `latest` means the same as in a restore.
+            with contextlib.suppress(QuiesceError, TimeoutError):
+                async with asyncio.timeout(QUICK_TIMEOUT_S):
+                    lineage = await self._lineage_checker.fetch_lineage()
         missing_ids = {summary.id for summary in self._monitor.list_missing(repository.location, ())}
-        return await repository.find_snapshot_id(require_snapshot_id(name), source_cluster, missing_ids=missing_ids)
+        return await repository.find_snapshot_id(
+            require_snapshot_id(name), source_cluster, lineage, missing_ids=missing_ids
+        )
 
     async def _find_id_for_removal(self, repository: RepositoryHandle, name: str) -> str:
         """Resolve the name of a snapshot to delete or unpin. `latest` is unknown here, because it can change."""
@@ -419,13 +427,14 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
             # Users cannot pin on behalf of another user.
             author = caller.name
 
-        def pin_in_repository(repository: Repository) -> str:
-            snapshot_id = find_snapshot(repository, require_snapshot_id(request.snapshot_id)).snapshot_id
+        def pin_in_repository(repository: Repository) -> None:
+            # A full id is not checked when it is resolved.
+            repository.read_manifest(snapshot_id)
             pin_snapshot(repository, snapshot_id, request.reason, owner=author, now_ms=now_ms)
-            return snapshot_id
 
         repository = self._repositories.get(request.repository)
-        snapshot_id = await repository.run(pin_in_repository)
+        snapshot_id = await self._find_snapshot_id(repository, request.snapshot_id)
+        await repository.run(pin_in_repository)
         await self._pruner.copy_pins(repository.location)
         # Only a pin that a check has seen can be missed later.
         self._queue.request(WorkKind.CHECK)

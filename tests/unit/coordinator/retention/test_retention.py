@@ -257,6 +257,14 @@ async def test_the_last_snapshot_of_all_databases_stays(running: tuple[Coordinat
         await coordinator.snapshots.unpin("latest")
 
 
+async def test_pin_of_latest_means_the_own_cluster(running: tuple[Coordinator, AsyncRetention]) -> None:
+    coordinator, _ = running
+    coordinator.snapshot("own", START)
+    coordinator.snapshot("other", START + HOUR, cluster_id="c2")
+    assert await coordinator.snapshots.pin("latest", "before the migration") == "own"
+    assert await coordinator.snapshots.find_id("latest") == "own"
+
+
 async def test_a_snapshot_that_is_being_read_stays(running: tuple[Coordinator, AsyncRetention]) -> None:
     coordinator, _ = running
     coordinator.snapshot("s0", START, policy="")
