@@ -32,6 +32,7 @@ jobs:
           - .venv/bin/python -m tests.robustness crashes
           - .venv/bin/python -m tests.robustness simulation --count 10000
           - .venv/bin/python -m tests.robustness backup-histories
+          - .venv/bin/python -m tests.robustness recovery-choices
           - .venv/bin/python -m tests.robustness undos --seed $GITHUB_RUN_ID
           - .venv/bin/python -m tests.robustness slow-networks --seed $GITHUB_RUN_ID
           - .venv/bin/python -m tests.robustness disk-damage

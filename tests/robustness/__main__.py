@@ -26,6 +26,7 @@ SUITE_NAMES = (
     "disk-damage",
     "slow-networks",
     "backup-histories",
+    "recovery-choices",
     "undos",
     "costly-requests",
     "fuzz",

@@ -2,7 +2,7 @@
 
 import signal
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
@@ -26,15 +26,25 @@ def set_python_path(monkeypatch: pytest.MonkeyPatch, *directories: Path) -> None
     call_after_test(fork_server.stop)
 
 
+@contextmanager
+def scope_cleanup() -> Iterator[None]:
+    """Treat the block as a test, so that a generated case can use the rigs of the tests."""
+    global _running_test
+    outer_test = _running_test
+    try:
+        with ExitStack() as _running_test:
+            # A test that starts a daemon in this process changes the log level. The daemon also ignores the stop
+            # signals when it ends, and every process that a later test starts would inherit that.
+            _running_test.callback(structlog.configure, **structlog.get_config())
+            for signal_number in (signal.SIGINT, signal.SIGTERM):
+                _running_test.callback(signal.signal, signal_number, signal.getsignal(signal_number))
+            yield
+    finally:
+        _running_test = outer_test
+
+
 @pytest.fixture(autouse=True)
 def _clean_up(memory_directory: object) -> Iterator[None]:
     """Depends on `memory_directory`, so that stores are closed before their files are deleted."""
-    global _running_test
-    with ExitStack() as _running_test:
-        # A test that starts a daemon in this process changes the log level. The daemon also ignores the stop signals
-        # when it ends, and every process that a later test starts would inherit that.
-        _running_test.callback(structlog.configure, **structlog.get_config())
-        for signal_number in (signal.SIGINT, signal.SIGTERM):
-            _running_test.callback(signal.signal, signal_number, signal.getsignal(signal_number))
+    with scope_cleanup():
         yield
-        _running_test = None

@@ -29,6 +29,12 @@ def _is_shared_memory_usable() -> bool:
     return allows_programs and shutil.disk_usage(_SHARED_MEMORY).free >= _MIN_FREE_BYTES
 
 
+def create_temporary_directory() -> tempfile.TemporaryDirectory[str]:
+    """Return a directory that is in memory if possible."""
+    parent = _SHARED_MEMORY if _is_shared_memory_usable() else None
+    return tempfile.TemporaryDirectory(prefix="quiesce-", dir=parent, ignore_cleanup_errors=True)
+
+
 @pytest.fixture(autouse=True)
 def memory_directory(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path | None]:
     """The directory that `tempfile` and `tmp_path` use during this test, or None if the test uses the disk."""
@@ -40,10 +46,7 @@ def memory_directory(request: pytest.FixtureRequest, tmp_path_factory: pytest.Te
         return
     # pytest chooses the directory for the whole session at its first use, which must not be inside this test's.
     tmp_path_factory.getbasetemp()
-    with (
-        tempfile.TemporaryDirectory(prefix="quiesce-", dir=_SHARED_MEMORY, ignore_cleanup_errors=True) as directory,
-        mock.patch.object(tempfile, "tempdir", directory),
-    ):
+    with create_temporary_directory() as directory, mock.patch.object(tempfile, "tempdir", directory):
         yield Path(directory)
 
 

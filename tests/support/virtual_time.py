@@ -85,14 +85,19 @@ class JumpingLoop(asyncio.SelectorEventLoop):
 
 
 class VirtualClocksLoop(JumpingLoop):
-    """While this loop runs, the clocks of the module `time` follow it. It also waits for its daemon threads."""
+    """While this loop runs, the clocks of the module `time` follow it. It also waits for its daemon threads.
 
-    def __init__(self) -> None:
+    The wall clock starts at the Unix time `start_ms`, by default now.
+    """
+
+    def __init__(self, start_ms: int = 0) -> None:
         super().__init__()
         self._real_clocks = {"monotonic": time.monotonic_ns, "time": time.time_ns}
         # Each reading takes a nanosecond. Otherwise a wait for a rounding error could repeat for ever.
         self._readings = itertools.count()
         self._origins_ns = {name: read() for name, read in self._real_clocks.items()}
+        if start_ms:
+            self._origins_ns["time"] = start_ms * 1_000_000
 
     def _read_clock_ns(self, name: str) -> int:
         # The loop of a blocking client needs real time, because this loop may be waiting for it.

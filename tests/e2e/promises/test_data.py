@@ -10,7 +10,7 @@ import pytest
 from dev.harness.cli import refused
 from dev.harness.waiting import until
 from quiesce import Client
-from quiesce.errors import NotAllowed, OutsideRecoveryWindow, UndoConflict
+from quiesce.errors import LatestLosesWrites, NotAllowed, OutsideRecoveryWindow, UndoConflict
 from quiesce.records.changes import format_statement_id
 from quiesce.text import clock_ms, format_exact_time
 from tests.robustness.graphs.scenario import CheckedDatabase
@@ -58,6 +58,18 @@ def test_time_between_two_writes_restores_exactly(site: Production, application:
     site.run("recover", "--at", good_time, "--database", database, "--as", "past", "--yes")
     assert contents(application, "past") == good_records
     refused(site.try_run("snapshots", "diff", "--at", "1 day ago", "--database", database), OutsideRecoveryWindow)
+
+
+@pytest.mark.promise("P32", fault="a record is inserted and deleted after the snapshot")
+def test_latest_is_refused_if_it_leaves_out_newer_data(site: Production, application: Client) -> None:
+    orders = application.database("orders")
+    orders.command("INSERT INTO Person SET name = 'newer', number = 1000")
+    [mistake] = orders.command("DELETE FROM Person WHERE name = 'newer'").statement_ids
+
+    selection = ("--database", "orders", "--class", "Person", "--where", "name = 'newer'", "--yes")
+    refused(site.try_run("recover", "latest", *selection), LatestLosesWrites)
+    site.run("recover", "--before", format_statement_id(mistake), *selection)
+    assert "newer" in read_field(application, "orders", "name")
 
 
 @pytest.mark.promise("P29")

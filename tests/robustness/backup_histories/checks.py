@@ -10,9 +10,7 @@
 
 import re
 from collections import Counter
-from collections.abc import Callable, Iterator
-from concurrent.futures import Future
-from contextlib import AbstractContextManager
+from collections.abc import Iterator
 from typing import Any
 from unittest.mock import patch
 
@@ -28,7 +26,6 @@ from quiesce_core.repository.archive.lineage_rule import LineageRule
 from quiesce_core.repository.archive.window import RecoveryWindow, Timeline, compute_window
 from quiesce_core.repository.snapshots.names import find_snapshot
 from quiesce_core.repository.snapshots.targets import resolve_target
-from quiesce_core.repository.storage.request_pool import RequestPool
 from tests.robustness.backup_histories.lineage_model import LineageModel
 from tests.robustness.backup_histories.world import (
     RECORD_IDS,
@@ -39,6 +36,7 @@ from tests.robustness.backup_histories.world import (
     Records,
     State,
 )
+from tests.support.repository.request_pools import run_requests_without_threads
 
 _ROUTINE = {
     "write": 10,
@@ -69,7 +67,7 @@ _STEPS = 40
 def run_history(seed: int) -> Counter[str]:
     """Return how often each step and each answer has occurred. Raises AssertionError."""
     steps: list[str] = []
-    with patch.object(archive_format, "GROUP_FILES", 3), _requests_without_threads():
+    with patch.object(archive_format, "GROUP_FILES", 3), run_requests_without_threads():
         world = BackupHistory(seed)
         # Swarm testing (Groce et al., 2012): without some kinds of faults, the others reach deeper.
         weights = _ROUTINE | {name: weight for name, weight in _FAULTS.items() if world.random.random() < 0.5}
@@ -91,25 +89,6 @@ def run_history(seed: int) -> Counter[str]:
             error.add_note(f"Damaged: {[site.damaged for site in world.sites]}. Wrong clocks: {world.excursions}")
             raise
     return sum((checker.answers for checker in checkers), Counter(steps))
-
-
-def _requests_without_threads() -> AbstractContextManager[object]:
-    """Objects in memory need no read-ahead, and threads would take most of the time."""
-    initialize_pool = RequestPool.__init__
-
-    def initialize(pool: Any, run: Callable[[object], object], parallel: int, thread_name: str) -> None:
-        initialize_pool(pool, run, parallel, thread_name)
-        pool.run = run
-
-    def submit(pool: Any, request: object) -> Future[object]:
-        future: Future[object] = Future()
-        try:
-            future.set_result(pool.run(request))
-        except (QuiesceError, OSError) as error:
-            future.set_exception(error)
-        return future
-
-    return patch.multiple(RequestPool, __init__=initialize, submit=submit)
 
 
 class _Checker:

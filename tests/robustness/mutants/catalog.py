@@ -3,6 +3,7 @@
 from tests.robustness.mutants.mutant import Mutant
 
 _SIMULATION = "tests.robustness simulation --seed 1 --count 200 --max-failures 1"
+_RECOVERY_CHOICES = "tests.robustness recovery-choices --seed 0 --count 60 --max-failures 1"
 _POWER_CUTS = "pytest tests/robustness/power_cuts"
 _SYNC_AUDIT = f"{_POWER_CUTS}/test_commands.py::test_everything_is_synced"
 _STALE_CACHE = "pytest tests/integration/coordinator/test_system_cache.py"
@@ -1054,6 +1055,35 @@ self.store.commit(self.pending.drain_to_batch(), state)
         kill="pytest tests/e2e/promises/test_graphs.py -k despite_kills",
         where="quiesce_node.state.writes.graph:GraphWriter._edit_chunk",
         changes={"records[key] = new_value": "records[key], draft.write_set.link_changes[key] = edited"},
+    ),
+    # P32: The right data, or a refusal.
+    Mutant(
+        "label-forgets-its-deleted-snapshot",
+        breaks="a repeated label comes to mean its second snapshot when retention deletes the first",
+        kill=_RECOVERY_CHOICES,
+        where="quiesce_core.repository.snapshots.names:_find_labelled_snapshot",
+        changes={"use.snapshot is None or is_visible(use.snapshot)": "use.id in present_ids"},
+    ),
+    Mutant(
+        "restore-compares-no-repositories",
+        breaks="a restore takes `default` although another repository has newer data",
+        kill=_RECOVERY_CHOICES,
+        where="quiesce_core.repository.snapshots.choice:choose_point",
+        changes={"copies[:1] if required_name else copies": "copies[:1]"},
+    ),
+    Mutant(
+        "recover-latest-loses-archived-writes",
+        breaks="`recover latest` leaves out the records that were inserted after the snapshot and then dropped",
+        kill=_RECOVERY_CHOICES,
+        where="quiesce_coordinator.jobs.recovery.recovery_handler:RecoveryHandler.prepare",
+        changes={"means_latest and is_in_place and is_plain_snapshot": "False"},
+    ),
+    Mutant(
+        "trial-backs-up-beside-production",
+        breaks="a trial restore writes snapshots into production's repository without a confirmation",
+        kill=_RECOVERY_CHOICES,
+        where="quiesce_coordinator.jobs.backup.backup_handler:BackupHandler.prepare",
+        changes={"policy is None and not request.replaces_original": "False"},
     ),
     # The shortcuts that make backups fast and quiet.
     Mutant(

@@ -2,6 +2,7 @@
 
 * `InProcessCluster` is the cluster. `AnyCluster` is what it shares with the cluster of real processes.
 * `database.SqlDatabase` runs SQL on it, and `backups.BackupCluster` adds snapshot workers.
+* `sites.Site` adds a whole coordinator, and can be restored or promoted.
 * `network.MemoryServer` serves any other gRPC service of the product.
 
 This package injects faults. It must never implement a rule of the product a second time.

@@ -1,4 +1,4 @@
-"""Three nodes that take real snapshots. The function of a worker runs in this process, when the test permits it."""
+"""Nodes that take real snapshots. The function of a worker runs in this process, when the test permits it."""
 
 import asyncio
 import contextlib
@@ -28,8 +28,8 @@ class BackupCluster(InProcessCluster):
         drained, kept_serving: the nodes on which the clients got a lease, with and without a drain.
     """
 
-    def __init__(self, directory: Path) -> None:
-        super().__init__(directory, size=3)
+    def __init__(self, storage: Path | entries.Replica, *, size: int = 3) -> None:
+        super().__init__(storage, size=size)
         self.worker_may_end = asyncio.Event()
         self.worker_may_end.set()
         self.running_workers = 0

@@ -19,7 +19,7 @@ from quiesce.client import connections
 from quiesce.limits import OPEN_CALLS
 from quiesce.rpc import open_channel
 from quiesce_core.server.admission import Intake, ServerPools
-from quiesce_core.server.shares import AdmissionController
+from quiesce_core.server.shares import AdmissionController, Pool
 from tests.support.cleanup import call_after_test
 
 # No real server of the tests listens on this loopback address.
@@ -58,7 +58,9 @@ class Services:
         server: Any = self
         calls = self.admission.create_pool("calls", OPEN_CALLS)
         options.setdefault("authorizer", None)
-        self.grpc = Intake(server, ServerPools(self.admission), calls, **options).as_server
+        self.pools = ServerPools(self.admission)
+        self.intake = Intake(server, self.pools, calls, **options)
+        self.grpc = self.intake.as_server
 
     def add_generic_rpc_handlers(self, handlers: Iterable[Any]) -> None:
         self._handlers += handlers
@@ -79,6 +81,25 @@ class MemoryServer(Services):
         self.address = listener.address
         self.close = listener.close
         call_after_test(self.close)
+
+
+class MemoryRpcServer(MemoryServer):
+    """Takes the place of a daemon's `RpcServer`. It has no TLS, users, health checks or reflection."""
+
+    authorizer = None
+
+    def create_intake(self, calls: Pool, **options: Any) -> Intake:
+        server: Any = self
+        return Intake(server, self.pools, calls, authorizer=None, **options)
+
+    async def set_serving(self, _service: str, _serving: bool) -> None:
+        """Do nothing, because there are no health checks."""
+
+    async def start(self, _services: Iterable[str]) -> None:
+        """Do nothing, because the server already answers."""
+
+    async def stop(self, _grace_s: float = 0) -> None:
+        self.close()
 
 
 def _open_channel(address: str, *arguments: Any, **options: Any) -> Any:
