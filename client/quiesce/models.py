@@ -1917,7 +1917,7 @@ class RestorePlan(Model[node_pb2.RestorePlan], message=node_pb2.RestorePlan):
         manifest: ``str``. The manifest of the snapshot, without its objects and policy settings.
         protection: ``RepositoryProtection | None``.
         newer_repository: ``str``. Another repository that contains newer data than the one that is used, if any.
-        newer_repository_end: ``timedelta``. The time up to which that repository reaches.
+        newer_repository_end: ``datetime | None``. The time up to which that repository reaches.
         omits_later_changes: ``bool``. The snapshot was chosen by its id, although changes may have been archived after
             it.
         finished_node_ids: ``list[int]``. If the restore continues an interrupted one: the nodes that have already
@@ -1935,7 +1935,7 @@ class RestorePlan(Model[node_pb2.RestorePlan], message=node_pb2.RestorePlan):
     manifest: str
     protection: RepositoryProtection | None
     newer_repository: str
-    newer_repository_end: timedelta
+    newer_repository_end: datetime | None
     omits_later_changes: bool
     finished_node_ids: list[int]
     standby_promoted: bool

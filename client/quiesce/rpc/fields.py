@@ -19,6 +19,7 @@ TIMESTAMP_FIELDS = frozenset(
         "start_ms", "started_ms", "time_ms", "until_ms", "verified_ms", "written_ms",
         "checkpoint_log_time_ms", "clock_after_ms", "clock_before_ms", "sas_token_expires_ms", "finished_ms",
         "store_replaced_ms", "protected_since_ms", "requested_ms", "known_until_ms", "policies_ms",
+        "newer_repository_end_ms",
     )
 )  # fmt: skip
 # The fields of these messages appear directly in their parent, so that callers write `policy.name`.

@@ -21,7 +21,7 @@ DURATIONS = {
     "lease_ms", "retry_pause_ms", "took_ms", "ttl_ms", "verified_age_ms",
     "wait_ms", "within_ms", "clock_lead_ms", "continuous_ms", "lag_ms", "read_delay_ms",
     "standby_lag_ms", "step_ms", "period_ms", "remaining_ms", "stall_ms", "elapsed_ms", "fsync_ms", "pending_ms",
-    "authority_lifetime_ms", "certificate_lifetime_ms",
+    "authority_lifetime_ms", "certificate_lifetime_ms", "keep_for_ms",
 }  # fmt: skip
 LISTS_OF_TIMES = {"snapshots_ms"}
 
