@@ -6,7 +6,7 @@ checked again. So two calls cannot both get a name, even if two coordinators bel
 
 The cost of a call must not grow with the data, so it uses the window that `RepositoryMonitor` keeps in memory. It only
 lists the snapshots and the newest group of change files, to notice what has changed there since the monitor's check,
-and the earlier uses of the name.
+and the earlier uses of the name, which may be in any of the cluster's repositories.
 """
 # gRPC determines the names and arguments of the handlers.
 # ruff: noqa: N802, ARG002
@@ -39,6 +39,7 @@ from quiesce.limits import REQUEST_ID_CHARACTERS, RESTORE_POINTS, RESTORE_POINTS
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_exact_duration, format_time
 from quiesce.v1 import restore_points_pb2, restore_points_pb2_grpc
+from quiesce.v1.backup_job_pb2 import PUBLICATION_DONE
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_PRIMARY
 from quiesce.v1.jobs_pb2 import JOB_KIND_BACKUP, Job
 from quiesce.v1.policies_pb2 import PolicySpec
@@ -52,6 +53,12 @@ from quiesce.v1.restore_points_pb2 import (
 from quiesce_coordinator.api.jobs import get_caller_name
 from quiesce_coordinator.jobs.manager import JobManager
 from quiesce_coordinator.repositories.archiver_link import ArchiverLink, RunningArchiver
+from quiesce_coordinator.repositories.name_search import (
+    REPOSITORY_WAIT_S,
+    is_of_lineage,
+    list_used_repositories,
+    try_read_uses,
+)
 from quiesce_coordinator.scheduling.policies import find_continuous_policy
 from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkQueue
 from quiesce_coordinator.upkeep.repository_monitor import RepositoryMonitor
@@ -67,7 +74,7 @@ from quiesce_core.repository.archive.archive_format import (
     list_group_numbers,
 )
 from quiesce_core.repository.archive.window import Timeline, get_snapshot_position
-from quiesce_core.repository.name_uses import NameUse, list_name_uses
+from quiesce_core.repository.name_uses import NameUse, list_archived_uses, list_name_uses
 from quiesce_core.repository.snapshots.names import check_name, list_restore_points
 from quiesce_core.repository.storage.gateway import limit_retries
 from quiesce_core.server.admission import paginate
@@ -77,6 +84,8 @@ from quiesce_core.snapshot.lineage import is_timeline_of
 from quiesce_core.snapshot.manifest import Manifest
 
 RESTORE_POINTS_SERVICE = restore_points_pb2.DESCRIPTOR.services_by_name["RestorePoints"].full_name
+# The share of the caller's time that another repository may take, so that its outage does not make the call fail.
+_OTHER_REPOSITORY_SHARE = 0.25
 
 
 class _SharedRead[Result]:
@@ -222,6 +231,25 @@ class RestorePointsService(restore_points_pb2_grpc.RestorePointsServicer):
                     if point.name == label:
                         raise _build_name_error(point)
 
+    async def _list_uses_elsewhere(self, name: str, archive: _ArchiveAddress) -> list[NameUse]:
+        """Return the cluster's uses of a name in those of its other repositories that respond in time."""
+        used = list_used_repositories(self._context.repositories)
+        handles = [handle for handle in used if handle.location != archive.location]
+        if not handles:
+            return []
+        lineage = await self._context.lineage_checker.fetch_lineage()
+        wait_s = min(REPOSITORY_WAIT_S, get_caller_timeout_s(_OTHER_REPOSITORY_SHARE))
+        uses = []
+        reads = []
+        for handle in handles:
+            # The archive of a copy target is in memory, so only other archives must be read.
+            history = self._monitor.get_history(handle.location)
+            uses += list_archived_uses(history, name, lineage.cluster_ids)
+            reads.append(try_read_uses(handle, name, () if history else lineage.cluster_ids, wait_s))
+        for reading in filter(None, await asyncio.gather(*reads)):
+            uses += [use for use in reading.uses if is_of_lineage(use, lineage)]
+        return uses
+
     # --- the cluster
 
     async def _read_log_end(self, name: str) -> _LogEnd:
@@ -284,6 +312,7 @@ class RestorePointsService(restore_points_pb2_grpc.RestorePointsServicer):
     async def _archive_point(self, log_end: _LogEnd, point: ArchivedRestorePoint) -> RestorePoint:
         """Repeat the next step until the window contains the restore point, which an earlier call may have created."""
         archive = log_end.archive
+        uses_elsewhere = await self._list_uses_elsewhere(point.name, archive)
         while True:
             # Whether a pending name is taken depends on whether its archiver manages to write it.
             await self._wait_for_archiver(archive, lambda running: point.name not in running.pending_points)
@@ -299,7 +328,8 @@ class RestorePointsService(restore_points_pb2_grpc.RestorePointsServicer):
                 return created
 
             if window.timeline.find_base(min(point.position, window.timeline.coverage.spans[-1].until)) is not None:
-                _check_never_used(point.name, window, filter(is_unfinished, backups))
+                _check_never_used(point.name, window, uses_elsewhere)
+                _check_backup_labels(point.name, backups)
                 self._check_limits(window, point)
                 archiver.request_restore_point(point)
             elif archiver.has_reached(point.position):
@@ -407,7 +437,7 @@ def _find_created_point(window: _Window, point: ArchivedRestorePoint) -> Restore
     return None
 
 
-def _check_never_used(name: str, window: _Window, unfinished_backups: Iterable[Job]) -> None:
+def _check_never_used(name: str, window: _Window, uses_elsewhere: Sequence[NameUse]) -> None:
     """Raise NameInUse if a restore point with this name would hide a label, or give an old name a new meaning."""
     for timeline in window.history:
         for point in timeline.list_archived_points():
@@ -418,11 +448,26 @@ def _check_never_used(name: str, window: _Window, unfinished_backups: Iterable[J
             raise NameInUse(name=name, owner=f"snapshot {manifest.snapshot_id}, as its label")
     for use in window.name_uses[name]:
         if not use.cluster_id or any(is_timeline_of(timeline.id, use.cluster_id) for timeline in window.history):
-            owner = "an earlier restore point" if use.is_restore_point else f"snapshot {use.id}, as its label"
-            raise NameInUse(name=name, owner=owner)
-    for job in unfinished_backups:
-        if job.backup.request.label == name:
+            raise _build_use_error(use)
+    if uses_elsewhere:
+        raise _build_use_error(uses_elsewhere[0])
+
+
+def _check_backup_labels(name: str, backups: Iterable[Job]) -> None:
+    """Raise NameInUse if a backup that has not failed has this label."""
+    for job in backups:
+        if job.backup.request.label != name:
+            continue
+        if is_unfinished(job):
             raise NameInUse(name=name, owner=f"the unfinished backup {job.id}, as its label")
+        # The job history also covers a repository that is unreachable now.
+        if job.backup.publication == PUBLICATION_DONE:
+            raise NameInUse(name=name, owner=f"snapshot {job.snapshot_id}, as its label")
+
+
+def _build_use_error(use: NameUse) -> NameInUse:
+    owner = "an earlier restore point" if use.is_restore_point else f"snapshot {use.id}, as its label"
+    return NameInUse(name=use.name, owner=owner)
 
 
 def _build_name_error(point: ArchivedRestorePoint) -> NameInUse:

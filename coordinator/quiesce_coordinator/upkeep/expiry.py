@@ -16,7 +16,7 @@ from quiesce.v1.policies_pb2 import PolicySpec
 from quiesce.v1.retention_pb2 import RetentionDecision
 from quiesce_coordinator.repositories.access import RepositoryHandle
 from quiesce_coordinator.repositories.lineage import LineageDecisions
-from quiesce_coordinator.scheduling.policies import BackupPolicy
+from quiesce_coordinator.scheduling.policies import BackupPolicy, find_continuous_policy
 from quiesce_coordinator.upkeep.pruner import Pruner, SnapshotOwner
 from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkItem, postpone_on_error
 from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
@@ -39,9 +39,26 @@ async def explain_expiry(
     context: UpkeepContext, repository: RepositoryHandle, manifest: Manifest
 ) -> RetentionDecision | None:
     """Return the decision for a snapshot without a policy, or None if this cluster never lets it expire."""
-    if not _may_expire(manifest, context, await context.lineage_checker.load_decisions()):
+    decisions = await context.lineage_checker.load_decisions()
+    if not _may_expire(manifest, context, decisions):
         return None
-    return await repository.run(lambda opened: _decide_expiry(opened, manifest, context.clock()))
+    window_owner = await _load_window_owner(context, repository.location, decisions)
+    return await repository.run(lambda opened: _decide_expiry(opened, manifest, window_owner, context.clock()))
+
+
+async def _load_window_owner(context: UpkeepContext, location: str, decisions: LineageDecisions) -> SnapshotOwner:
+    """Return the policy that promises a recovery window in a repository, or an owner without a window."""
+    policy = find_continuous_policy(await context.policies.load_policies())
+    spec = PolicySpec()
+    if policy is not None and location in map(context.repositories.find_location, policy.repositories):
+        spec = policy.spec
+    return SnapshotOwner(context.client.cluster_id or "", spec, decisions)
+
+
+def _is_needed_for_window(manifest: Manifest, window: RecoveryWindow, window_owner: SnapshotOwner) -> bool:
+    """Return whether a part of the policy's recovery window can be restored only from this snapshot."""
+    start = window_owner.find_window_starts(window).get(manifest.timeline_id)
+    return start is not None and start <= manifest.log_position.index and bool(window.find_sole_base_end_ms(manifest))
 
 
 def _may_expire(manifest: Manifest, context: UpkeepContext, decisions: LineageDecisions) -> bool:
@@ -50,7 +67,9 @@ def _may_expire(manifest: Manifest, context: UpkeepContext, decisions: LineageDe
     return bool(manifest.keep_for_ms) and owner.owns_snapshot(manifest)
 
 
-def _decide_expiry(repository: Repository, manifest: Manifest, now_ms: int) -> RetentionDecision:
+def _decide_expiry(
+    repository: Repository, manifest: Manifest, window_owner: SnapshotOwner, now_ms: int
+) -> RetentionDecision:
     snapshot_id = manifest.snapshot_id
     pins = read_pin_reasons(repository, now_ms, snapshot_id)
     reasons = [f"pinned: {reason}" for reason in pins.values()]
@@ -61,6 +80,8 @@ def _decide_expiry(repository: Repository, manifest: Manifest, now_ms: int) -> R
         state = RemovalContext(repository, snapshot_id, pins, deleting_ids={snapshot_id})
         if snapshot_id in state.window.damaged_ids:
             reasons.append("it is damaged, so it does not expire. Check it, then delete it manually")
+        if _is_needed_for_window(manifest, state.window, window_owner):
+            reasons.append("it has expired, but a part of the recovery window can be restored only from it")
         try:
             build_min_redundancy_check(repository)(state)
         except LastSnapshot:
@@ -73,8 +94,10 @@ def _decide_expiry(repository: Repository, manifest: Manifest, now_ms: int) -> R
     )
 
 
-def _remove_if_expired(manifest: Manifest, now_ms: int, deleter: Deleter, repository: Repository) -> bool:
-    if _decide_expiry(repository, manifest, now_ms).keep:
+def _remove_if_expired(
+    manifest: Manifest, window_owner: SnapshotOwner, now_ms: int, deleter: Deleter, repository: Repository
+) -> bool:
+    if _decide_expiry(repository, manifest, window_owner, now_ms).keep:
         return False
     # Another process may pin the snapshot, or delete its replacement, in the meantime.
     with deleter.defer_failure(), contextlib.suppress(LastSnapshot, SnapshotPinned):
@@ -123,8 +146,9 @@ class Expirer:
                 now_ms = await self._pruner.read_retention_clock_ms()
                 await self._context.repositories.known.load()
                 decisions = await self._context.lineage_checker.load_decisions()
+                window_owner = await _load_window_owner(self._context, location, decisions)
                 self._check_is_leader()
-            remove = partial(_remove_if_expired, manifest, now_ms, deleter)
+            remove = partial(_remove_if_expired, manifest, window_owner, now_ms, deleter)
             if _may_expire(manifest, self._context, decisions) and await repository.run(remove):
                 log.info("remove", snapshot=manifest.snapshot_id, repository=location, reason="it has expired")
                 has_deleted = True

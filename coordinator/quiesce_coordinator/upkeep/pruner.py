@@ -38,6 +38,7 @@ from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
 from quiesce_core.base.event_log import warn_on_error
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.repository import Repository
+from quiesce_core.repository.archive.archive_format import get_group
 from quiesce_core.repository.archive.window import RecoveryWindow, compute_window
 from quiesce_core.repository.maintenance.archive_upkeep import (
     delete_orphaned_archives,
@@ -226,16 +227,18 @@ def prune_change_files(repository: Repository, owner: SnapshotOwner, now_ms: int
     window = compute_window(repository)
     live_id = owner.timeline_id if owner.spec.continuous_ms else ""
     cluster_ids = {owner.cluster_id, *owner.decisions.handed_over}
-    record_restore_points(window, cluster_ids)
     deleted = 0
     deleter = Deleter(repository.objects)
     with deleter.defer_failure():
         deleted += delete_orphaned_archives(window, cluster_ids, live_id, now_ms)
     if live_id:
-        archive = window.get_timeline(live_id).archive
+        timeline = window.get_timeline(live_id)
         start = ChangePosition(owner.find_window_starts(window)[live_id])
         with deleter.defer_failure():
-            deleted += prune_archive(archive, find_first_needed_group(archive, start), now_ms)
+            first_group = find_first_needed_group(timeline.archive, start)
+            if first_group > get_group(timeline.coverage.numbers.start):
+                record_restore_points(window, timeline, cluster_ids, until=start)
+            deleted += prune_archive(timeline.archive, first_group, now_ms)
     deleter.raise_failures()
     return deleted
 

@@ -66,6 +66,7 @@ from quiesce_core.repository.archive.lineage_rule import MAX_TRIAL_DETECTION_S, 
 from quiesce_core.repository.archive.window import RecoveryWindow, Timeline, compute_window
 from quiesce_core.repository.maintenance.copying import heal_copy
 from quiesce_core.repository.maintenance.damage import scrub_repository
+from quiesce_core.repository.name_uses import record_repeated_labels
 from quiesce_core.repository.repository import read_snapshot_lock_end_ms
 from quiesce_core.server.system_cache import share_validation
 from quiesce_core.snapshot.lineage import Lineage
@@ -344,6 +345,8 @@ class RepositoryMonitor:
             rule = LineageRule(window)
             with warn_on_error("could not record a trial cluster in the repository", QuiesceError):
                 rule.record_trials(history.lineage.cluster_id)
+            with warn_on_error("could not record the repeated labels in the repository", QuiesceError):
+                record_repeated_labels(window)
             if continuous_policy is None:
                 return window, inventory, None
             return window, inventory, _build_requirement(watch.location, rule, continuous_policy, history)

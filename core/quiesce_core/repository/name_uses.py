@@ -5,18 +5,22 @@ that reach the copies of the repository. A manifest counts as a use too, so a sn
 time that it is deleted. Only published snapshots are recorded, because a failed backup must not use up its label.
 """
 
-from collections import Counter
-from collections.abc import Iterable
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Iterator
+from functools import partial
 
 import msgspec
 from msgspec.structs import replace
 
 from quiesce.errors import DamagedObject
+from quiesce.records.changes import ChangePosition
 from quiesce_core.base import event_log
-from quiesce_core.repository.archive.window import RecoveryWindow
+from quiesce_core.repository.archive.window import RecoveryWindow, Timeline
 from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.storage import storage
+from quiesce_core.repository.storage.request_pool import run_ahead
 from quiesce_core.snapshot.containers import MalformedObject, compute_digest, seal_json, unseal_json_as
+from quiesce_core.snapshot.lineage import is_timeline_of
 from quiesce_core.snapshot.manifest import Manifest, Name, Time, reduce_manifest
 
 _SUFFIX = ".json"
@@ -82,31 +86,53 @@ def record_name_uses(repository: Repository, name: str, uses: Iterable[NameUse])
             counts[use.audience] += 1
 
 
-def record_restore_points(window: RecoveryWindow, cluster_ids: Iterable[str]) -> None:
-    """Record the names of the restore points in the archives of these clusters. Call this before pruning them."""
-    cluster_names = {manifest.cluster_id: manifest.cluster_name for manifest in window.manifests}
-    uses = [
-        NameUse(
-            point.name,
-            f"{timeline.archive.folder}.{point.position.log_index}",
-            cluster_id,
-            cluster_names.get(cluster_id, ""),
-            point.time_ms,
-            point.user,
-            is_restore_point=True,
-        )
-        for cluster_id in cluster_ids
-        for timeline in window.list_timelines(cluster_id)
-        for point in timeline.list_archived_points()
-    ]
-    present_names = _list_records(window.repository) if uses else set()
-    for use in uses:
-        if _format_record_name(use) not in present_names:
-            _write_record(window.repository, use)
+def record_repeated_labels(window: RecoveryWindow) -> None:
+    """Record the labels that several snapshots have, while their manifests are readable. Version 0.7.0 did not."""
+    manifests_by_label = defaultdict[str, list[Manifest]](list)
+    for manifest in window.manifests:
+        manifests_by_label[manifest.label].append(manifest)
+    for label, manifests in manifests_by_label.items():
+        if label and len(manifests) > 1:
+            record_name_uses(window.repository, label, map(NameUse.from_manifest, manifests))
+
+
+def list_archived_uses(
+    timelines: Iterable[Timeline], name: str, cluster_ids: Collection[str], manifests: Collection[Manifest] = ()
+) -> list[NameUse]:
+    """Return the restore points with this name in the timelines of these clusters. `manifests` name the clusters."""
+    uses = (use for timeline in timelines for use in _iter_point_uses(timeline, cluster_ids, manifests))
+    return [use for use in uses if use.name == name]
+
+
+def record_restore_points(
+    window: RecoveryWindow, timeline: Timeline, cluster_ids: Collection[str], until: ChangePosition | None = None
+) -> None:
+    """Record the restore points of a timeline of one of these clusters, before it is pruned up to `until` or whole."""
+    repository = window.repository
+    requests = ((use, 0) for use in _iter_point_uses(timeline, cluster_ids, window.manifests, until))
+    list(run_ahead(partial(_write_record, repository), requests, repository.location))
+
+
+def _iter_point_uses(
+    timeline: Timeline,
+    cluster_ids: Collection[str],
+    manifests: Collection[Manifest],
+    until: ChangePosition | None = None,
+) -> Iterator[NameUse]:
+    cluster_id = next((owner for owner in cluster_ids if is_timeline_of(timeline.id, owner)), None)
+    if cluster_id is None:
+        return
+    cluster_name = next((manifest.cluster_name for manifest in manifests if manifest.cluster_id == cluster_id), "")
+    for point in timeline.list_archived_points():
+        if until is None or point.position <= until:
+            use_id = f"{timeline.archive.folder}.{point.position.log_index}"
+            yield NameUse(
+                point.name, use_id, cluster_id, cluster_name, point.time_ms, point.user, is_restore_point=True
+            )
 
 
 def copy_name_uses(source: Repository, target: Repository) -> None:
-    """Copy all records that `target` lacks, so that a name which is ambiguous in `source` is so in the copy."""
+    """Copy all records that `target` lacks. This lists every name that was ever used, so call it rarely."""
     if object_names := _list_records(source):
         for object_name in sorted(object_names - _list_records(target)):
             if (use := _read_record(source, object_name)) is not None:

@@ -29,7 +29,7 @@ from quiesce_core.base.paths import is_bucket_address
 from quiesce_core.repository import markers
 from quiesce_core.repository.archive.window import RecoveryWindow, compute_window
 from quiesce_core.repository.markers import Baseline, Pin, PinnedLoss, StoredMarker
-from quiesce_core.repository.name_uses import NameUse, copy_name_uses, record_name_uses
+from quiesce_core.repository.name_uses import NameUse, record_name_uses
 from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.gateway import ReadAbandoned
@@ -314,8 +314,7 @@ def copy_pins(source: Repository, target: Repository, now_ms: int) -> None:
     """Mirror the user pins of `source` to the snapshot copies in `target`, adding and removing pins as needed.
 
     If the original snapshot was lost rather than deleted, its copy stays pinned, because it may be the last one.
-    The baselines are copied too, because they record which of the removed pins accepted a loss of records, and so
-    are the uses of names.
+    The baselines are copied too, because they record which of the removed pins accepted a loss of records.
     """
     owner = f"repository {source.id}"
     # Read the target first, so that a pin that another process is copying right now is not mistaken for a removed one.
@@ -337,7 +336,6 @@ def copy_pins(source: Repository, target: Repository, now_ms: int) -> None:
         if has_snapshot(source, marker.subject) or markers.find_deleted_snapshots(source.objects, {marker.subject}):
             markers.open_pins(target.objects).remove(marker.name)
     copy_baselines(source, target)
-    copy_name_uses(source, target)
 
 
 def list_active_pins(repository: Repository, now_ms: int, snapshot_id: str = "") -> list[StoredMarker[Pin]]:

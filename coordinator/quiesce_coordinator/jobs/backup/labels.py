@@ -5,31 +5,19 @@ snapshots that went to another one, or the label would change its meaning when a
 """
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from functools import partial
-from typing import NamedTuple
 
 from quiesce.errors import QuiesceError
 from quiesce.v1.backup_job_pb2 import PUBLICATION_DONE
 from quiesce.v1.jobs_pb2 import Job
 from quiesce_coordinator.cluster_state.job_store import JobStore
-from quiesce_coordinator.repositories.access import Repositories, RepositoryHandle
+from quiesce_coordinator.repositories.access import Repositories
 from quiesce_coordinator.repositories.lineage import LineageChecker
+from quiesce_coordinator.repositories.name_search import is_of_lineage, list_used_repositories, try_read_uses, try_run
 from quiesce_core.base.event_log import warn_on_error
-from quiesce_core.repository import Repository
-from quiesce_core.repository.name_uses import NameUse, list_name_uses, record_name_uses
-from quiesce_core.repository.storage.waiting import limit_repository_wait
+from quiesce_core.repository.name_uses import NameUse, record_name_uses
 from quiesce_core.snapshot.lineage import Lineage
-
-# Another site that is down must not hold up the backups for long.
-_REPOSITORY_WAIT_S = 5.0
-
-
-class _Reading(NamedTuple):
-    """The uses of a label that a repository knows of, and the clusters whose snapshots it contains."""
-
-    uses: list[NameUse]
-    cluster_ids: set[str]
 
 
 async def share_label(job: Job, repositories: Repositories, lineage_checker: LineageChecker, store: JobStore) -> None:
@@ -43,15 +31,19 @@ async def share_label(job: Job, repositories: Repositories, lineage_checker: Lin
         return
     with warn_on_error("could not look for other uses of a label", QuiesceError, label=label):
         lineage = await lineage_checker.fetch_lineage()
-        locations = {job.repository, *repositories.configured.values()}
-        handles = [handle for handle in map(repositories.get, locations) if handle.expected_protection.id]
-        readings = await asyncio.gather(*(_try_run(handle, partial(_read_uses, label)) for handle in handles))
+        handles = list_used_repositories(repositories)
+        # In the job's own repository, a restore point takes precedence over a label, so its archives do not matter.
+        reads = (
+            try_read_uses(handle, label, () if handle.location == job.repository else lineage.cluster_ids)
+            for handle in handles
+        )
+        readings = await asyncio.gather(*reads)
         uses: dict[str, NameUse] = {}
         targets = []
         for handle, reading in zip(handles, readings, strict=True):
             if reading is None:
                 continue
-            uses |= {use.id: use for use in reading.uses if _is_of_lineage(use, lineage)}
+            uses |= {use.id: use for use in reading.uses if is_of_lineage(use, lineage)}
             if handle.location == job.repository:
                 # Here the snapshots of unrelated clusters count too.
                 job.backup.label_ambiguous |= any(use.id != job.snapshot_id for use in reading.uses)
@@ -66,7 +58,7 @@ async def share_label(job: Job, repositories: Repositories, lineage_checker: Lin
 
         if uses:
             record = partial(record_name_uses, name=label, uses=sorted(uses.values(), key=lambda use: use.time_ms))
-            await asyncio.gather(*(_try_run(handle, record) for handle in targets))
+            await asyncio.gather(*(try_run(handle, record) for handle in targets))
 
 
 def _list_job_uses(jobs: Iterable[Job], label: str, lineage: Lineage) -> Iterator[NameUse]:
@@ -74,24 +66,3 @@ def _list_job_uses(jobs: Iterable[Job], label: str, lineage: Lineage) -> Iterato
         backup = job.backup
         if backup.request.label == label and backup.publication == PUBLICATION_DONE:
             yield NameUse(label, job.snapshot_id, lineage.cluster_id, lineage.name, job.started_ms, backup.requested_by)
-
-
-def _is_of_lineage(use: NameUse, lineage: Lineage) -> bool:
-    """Return whether this cluster or a predecessor used the name. A staging cluster has labels of its own."""
-    return use.cluster_id == lineage.cluster_id or (
-        lineage.descends_from(use.cluster_id) and use.cluster_name == lineage.name
-    )
-
-
-def _read_uses(label: str, repository: Repository) -> _Reading:
-    manifests = repository.list_snapshots(on_damage=lambda _: None)
-    return _Reading(list_name_uses(repository, label, manifests), {manifest.cluster_id for manifest in manifests})
-
-
-async def _try_run[Result](repository: RepositoryHandle, call: Callable[[Repository], Result]) -> Result | None:
-    """Return the result of a call, or None if the repository fails or is slow."""
-    result = None
-    with warn_on_error("could not compare the uses of a label", QuiesceError, repository=repository.location):
-        async with limit_repository_wait(repository.location, _REPOSITORY_WAIT_S):
-            result = await repository.run(call)
-    return result

@@ -26,6 +26,7 @@ from quiesce_core.repository.archive.coverage import (
     summarize_full_groups,
 )
 from quiesce_core.repository.archive.window import RecoveryWindow, Timeline, get_snapshot_position
+from quiesce_core.repository.name_uses import record_restore_points
 from quiesce_core.repository.removal import has_snapshot, list_active_pins
 from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.storage import storage
@@ -312,6 +313,7 @@ def delete_orphaned_archives(window: RecoveryWindow, cluster_ids: Collection[str
             if is_empty:
                 deleted += _finish_interrupted_deletion(timeline.archive, now_ms)
             elif _is_orphaned(timeline, now_ms):
+                record_restore_points(window, timeline, cluster_ids)
                 deleted += _delete_whole_archive(timeline, now_ms)
     deleter.raise_failures()
     return deleted

@@ -35,7 +35,7 @@ from quiesce_core.repository.archive.window import RecoveryWindow
 from quiesce_core.repository.maintenance.archive_upkeep import fill_holes
 from quiesce_core.repository.maintenance.garbage import WriterRegistration, unlist_objects
 from quiesce_core.repository.name_uses import list_name_uses, record_name_uses
-from quiesce_core.repository.removal import pin_while_reading
+from quiesce_core.repository.removal import has_snapshot, pin_while_reading
 from quiesce_core.repository.repository import Repository, list_snapshot_objects, list_snapshot_tables, open_repository
 from quiesce_core.repository.snapshots.check import Depth, check_repository
 from quiesce_core.repository.storage import storage
@@ -120,8 +120,8 @@ def copy_snapshot(
     snapshot_id = manifest.snapshot_id
     if manifest.label:
         # This comes first, or the snapshot could appear in the target as the only one with its label.
-        uses = list_name_uses(source, manifest.label, source.list_snapshots(on_damage=lambda _: None))
-        record_name_uses(target, manifest.label, uses)
+        manifests = [manifest] if has_snapshot(target, snapshot_id) else source.list_snapshots(on_damage=lambda _: None)
+        record_name_uses(target, manifest.label, list_name_uses(source, manifest.label, manifests))
     # This drops a user table that would be plaintext in the target.
     manifest = target.adapt_manifest(manifest)
     manifest_damaged = False

@@ -18,9 +18,11 @@ from quiesce.v1.snapshots_pb2 import DeleteSnapshotRequest
 from quiesce_coordinator.api.snapshots import SnapshotsService
 from quiesce_coordinator.cluster_state.documents import ConfirmedDocumentStore
 from quiesce_coordinator.repositories.known_repositories import KNOWN_REPOSITORIES, KnownRepository
+from quiesce_coordinator.repositories.lineage import LineageDecisions
 from quiesce_coordinator.upkeep.expiry import Expirer
 from quiesce_coordinator.upkeep.pruner import Pruner
-from quiesce_coordinator.upkeep.queue import WorkQueue
+from quiesce_coordinator.upkeep.queue import WorkPostponed, WorkQueue
+from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive.window import compute_window
 from tests.support.cluster.backups import BackupCluster
@@ -158,6 +160,21 @@ async def test_nothing_is_deleted_until_a_policy_is_resumed(
     for delete in deletions:
         await delete()
     assert [manifest.snapshot_id for manifest in repository.list_snapshots()] == ["production-1"]
+
+
+async def test_repository_is_neither_scrubbed_nor_healed_until_a_policy_is_resumed(
+    client: AsyncCoordinator, coordinator: Coordinator, repository: Repository
+) -> None:
+    monitor = make_monitor(coordinator.cluster, coordinator.repositories, lambda: coordinator.time_ms)
+    key = WorkKey(WorkKind.SCRUB, repository.location)
+    [scrub] = (item for item in monitor.plan([], LineageDecisions()) if item.key == key)
+    await apply(client, "nightly", "default")
+    await monitor.check_repository(repository.location)
+    with pytest.raises(WorkPostponed):
+        await scrub.run()
+    await client.policies.update("nightly", paused=False)
+    await monitor.check_repository(repository.location)
+    await scrub.run()
 
 
 async def test_handed_over_snapshot_does_not_expire_in_a_trial(

@@ -21,6 +21,8 @@ from tests.support.coordinator.parts import new_repository
 from tests.support.coordinator.policies import Coordinator, serving
 from tests.support.nodes import entries
 
+pytestmark = pytest.mark.promise("P32")
+
 VIRTUAL_TIME = True
 
 

@@ -8,7 +8,8 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from quiesce.errors import RepositoryMissing
+from dev.harness.archives import publish_empty_snapshot
+from quiesce.errors import AmbiguousLabel, RepositoryMissing
 from quiesce.text import clock_ms
 from quiesce_coordinator.repositories.access import Repositories
 from quiesce_coordinator.scheduling.policies import BackupPolicy
@@ -22,6 +23,7 @@ from quiesce_core.repository.maintenance.copying import copy_snapshot
 from quiesce_core.repository.maintenance.damage import repair_repository, report_damage
 from quiesce_core.repository.maintenance.garbage import ABANDONED_MS, collect_garbage
 from quiesce_core.repository.removal import remove_snapshot
+from quiesce_core.repository.snapshots.names import find_snapshot_id
 from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.manifest import decode_manifest
 from tests.support.cluster import InProcessCluster
@@ -110,6 +112,21 @@ async def test_last_snapshot_of_a_policy_is_lost_also_after_a_deletion(place: st
         remove_snapshot(open_repository(place), deleted_id, lambda _: None, now_ms=START)
         await watch.check_repository(place)
         assert {*(await watch.load_inventories())["default"].lost} == lost_ids
+
+
+@pytest.mark.promise("P32")
+async def test_repeated_label_outlives_a_damaged_manifest(place: str) -> None:
+    """Version 0.7.0 wrote no records of labels."""
+    cluster = InProcessCluster()
+    repository = open_repository(place)
+    for index in (1, 2):
+        publish_empty_snapshot(repository, "shop", index, label="before")
+    repositories = Repositories(cluster.async_client, {"default": place}, list_authority_fingerprints=list)
+    await make_monitor(cluster, repositories, lambda: START).check_repository(place)
+    repository.objects.replace(storage.format_manifest_name("shop-1"), b"damaged")
+    remove_snapshot(repository, "shop-1", lambda _: None, now_ms=START)
+    with pytest.raises(AmbiguousLabel):
+        find_snapshot_id(repository, "before")
 
 
 async def test_forged_tombstone_does_not_hide_missing_snapshot(place: str) -> None:

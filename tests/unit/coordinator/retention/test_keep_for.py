@@ -4,17 +4,21 @@ from pathlib import Path
 
 import pytest
 
-from dev.harness.archives import START_MS, publish_empty_snapshot
+from dev.harness.archives import START_MS, make_change, publish_empty_snapshot
+from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS
 from quiesce.v1.policies_pb2 import PolicySpec
 from quiesce_coordinator.repositories.lineage import LineageDecisions
+from quiesce_coordinator.scheduling.policies import BackupPolicy
 from quiesce_coordinator.upkeep.expiry import Expirer, explain_expiry
 from quiesce_coordinator.upkeep.pruner import CopyConstraints, Pruner, SnapshotOwner, plan_repository_retention
 from quiesce_coordinator.upkeep.tamper_watch import TamperWatch
 from quiesce_core.repository import Repository, open_repository
+from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.removal import pin_snapshot
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.parts import AnyRepositories, make_context
+from tests.support.coordinator.specs import make_spec
 
 VIRTUAL_TIME = True
 pytestmark = pytest.mark.usefixtures("no_power_is_lost")
@@ -99,4 +103,23 @@ async def test_last_snapshot_expires_only_when_it_is_replaced(repository: Reposi
     assert "no other snapshot" in decision.reasons[0]
 
     await upkeep.publish(3)
+    assert await upkeep.run(days=2) == {"s3"}
+
+
+async def test_only_base_of_a_period_stays_while_the_window_covers_it(repository: Repository) -> None:
+    upkeep = Upkeep(repository)
+    spec = make_spec(name="nightly", every_ms=DAY_MS, continuous_ms=5_000)
+    await upkeep.context.policies.put(None, BackupPolicy.from_spec(spec, 1))
+    await upkeep.publish(1, keep_for_ms=DAY_MS)
+    await upkeep.publish(3, policy="nightly")
+    await upkeep.publish(4, keep_for_ms=DAY_MS)
+    archive = Archive(repository, repository.read_manifest("s1").timeline_id, lambda: START_MS + 20_000)
+    end = archive.start(ChangePosition(0), START_MS)
+
+    end = archive.append(end, [make_change(6)], ChangePosition(6), make_change(6).time_ms)
+    assert await upkeep.run(days=2) == {"s1", "s3"}
+    decision = await explain_expiry(upkeep.context, upkeep.context.repositories.get(""), repository.read_manifest("s1"))
+    assert "recovery window" in decision.reasons[0]
+
+    archive.append(end, [make_change(9)], ChangePosition(9), make_change(9).time_ms)
     assert await upkeep.run(days=2) == {"s3"}

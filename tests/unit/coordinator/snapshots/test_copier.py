@@ -14,6 +14,7 @@ from quiesce_coordinator.scheduling.policies import RunKind
 from quiesce_coordinator.upkeep import copier
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
+from quiesce_core.repository.name_uses import NameUse, list_name_uses, record_name_uses
 from quiesce_core.repository.removal import pin_snapshot, read_pin_reasons, remove_snapshot
 from quiesce_core.snapshot.manifest import Manifest, decode_manifest
 from tests.support.coordinator.copies import HOUR, START, CopierFixture
@@ -38,6 +39,19 @@ async def test_snapshots_are_copied_but_not_again_after_pruning(site: CopierFixt
     third = await site.backup(30)
     assert (await site.policy()).is_copy_behind("offsite")
     assert await site.copy() == sorted([second, third])
+
+
+async def test_old_names_are_compared_only_once_a_day(site: CopierFixture) -> None:
+    async def copies_name(name: str, index: int) -> bool:
+        await site.backup(index)
+        record_name_uses(open_repository(str(site.here)), name, [NameUse(name, "deleted")])
+        await site.copy()
+        return bool(list_name_uses(open_repository(str(site.there)), name))
+
+    assert await copies_name("first", 10)
+    assert not await copies_name("second", 20)
+    site.time_ms += 24 * HOUR
+    assert await copies_name("second", 30)
 
 
 async def test_a_copy_that_fails_is_tried_again_and_raises_the_alarm(site: CopierFixture) -> None:

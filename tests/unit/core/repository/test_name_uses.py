@@ -1,6 +1,7 @@
 """A label never comes to mean another snapshot, whatever is deleted, copied or damaged."""
 
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -9,12 +10,13 @@ from quiesce.errors import AmbiguousLabel, InvalidRequest, RepositoryUnusable, U
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.maintenance.copying import copy_snapshot
 from quiesce_core.repository.maintenance.garbage import collect_garbage
+from quiesce_core.repository.name_uses import copy_name_uses
 from quiesce_core.repository.removal import copy_pins, remove_for_operator
 from quiesce_core.repository.snapshots.names import check_name, find_snapshot_id
 from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.manifest import DatabaseSummary, Manifest
 
-pytestmark = pytest.mark.usefixtures("no_power_is_lost")
+pytestmark = [pytest.mark.usefixtures("no_power_is_lost"), pytest.mark.promise("P32")]
 
 
 @pytest.fixture
@@ -59,6 +61,14 @@ def test_label_is_ambiguous_in_a_copy_of_one_snapshot(repository: Repository, co
         find_snapshot_id(copy, "before")
 
 
+def test_repeated_copy_does_not_list_the_snapshots(repository: Repository, copy: Repository) -> None:
+    manifest = repository.read_manifest("shop-1")
+    copy_snapshot(repository, copy, manifest)
+    with mock.patch.object(Repository, "list_snapshots", autospec=True, return_value=[]) as list_snapshots:
+        assert not copy_snapshot(repository, copy, manifest)
+    list_snapshots.assert_not_called()
+
+
 def test_label_of_a_deleted_snapshot_is_not_free(repository: Repository, copy: Repository) -> None:
     publish_empty_snapshot(repository, "shop", 4, label="once")
     delete(repository, "shop-4")
@@ -66,6 +76,8 @@ def test_label_of_a_deleted_snapshot_is_not_free(repository: Repository, copy: R
         find_snapshot_id(repository, "once")
 
     copy_pins(repository, copy, now_ms=1)
+    assert not list_records(copy), "a pin must not have to wait for all old names"
+    copy_name_uses(repository, copy)
     for opened in (repository, copy):
         publish_empty_snapshot(opened, "shop", 5, label="once")
         with pytest.raises(AmbiguousLabel):

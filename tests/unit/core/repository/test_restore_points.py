@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 from pathlib import Path
+from unittest import mock
 
 import msgspec
 import pytest
@@ -10,10 +11,10 @@ from dev.harness.archives import START_MS, make_change, publish_empty_snapshot
 from quiesce.errors import AmbiguousLabel, AmbiguousRestorePoint, OutsideRecoveryWindow, SeveralClusters, UnknownTarget
 from quiesce.records.changes import ChangePosition
 from quiesce.records.recovery_target import parse_target
-from quiesce.text import clock_ms
+from quiesce.text import DAY_MS, clock_ms
 from quiesce.v1.policies_pb2 import PolicySpec
 from quiesce_coordinator.upkeep.pruner import SnapshotOwner, prune_change_files
-from quiesce_core.repository import Repository, open_repository
+from quiesce_core.repository import Repository, name_uses, open_repository
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.archive_format import (
@@ -26,6 +27,7 @@ from quiesce_core.repository.archive.promotions import PromotionMarker, Promotio
 from quiesce_core.repository.maintenance.archive_upkeep import copy_archive, prune_archive
 from quiesce_core.repository.snapshots.choice import PointRequest, choose_point_in
 from quiesce_core.repository.snapshots.names import list_restore_points
+from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import Ancestor, Takeover
 
@@ -127,6 +129,26 @@ def test_label_does_not_take_the_name_of_a_pruned_restore_point(repository: Repo
     publish_empty_snapshot(repository, "a", 12, label="pruned")
     with pytest.raises(AmbiguousLabel, match=r"a-12 .*, a restore point \(taken .* by ada\)"):
         choose_point_in(repository, PointRequest("pruned"))
+
+
+def test_retention_records_only_the_names_that_it_prunes(repository: Repository) -> None:
+    write_points(repository, "a", {2: "pruned", 8: "before-the-base", 11: "kept"})
+    publish_empty_snapshot(repository, "a", 9)
+    owner = SnapshotOwner("a", PolicySpec(continuous_ms=1000))
+    objects = repository.objects
+    with mock.patch.object(objects, "list_objects", wraps=objects.list_objects) as list_objects:
+        assert prune_change_files(repository, owner, clock_ms())
+    assert mock.call(storage.NAMES) not in list_objects.mock_calls
+    with mock.patch.object(objects, "put_if_absent", side_effect=AssertionError("there is nothing to record")):
+        assert not prune_change_files(repository, owner, clock_ms())
+    assert name_uses.list_name_uses(repository, "pruned")
+    assert not name_uses.list_name_uses(repository, "kept")
+
+
+def test_names_outlive_an_orphaned_archive(repository: Repository) -> None:
+    write_points(repository, "a", {13: "last"})
+    assert prune_change_files(repository, SnapshotOwner("a", PolicySpec()), START_MS + 8 * DAY_MS)
+    assert [use.cluster_id for use in name_uses.list_name_uses(repository, "last")] == ["a"]
 
 
 def test_name_is_searched_in_one_history(repository: Repository) -> None:
