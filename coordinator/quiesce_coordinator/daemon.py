@@ -210,6 +210,7 @@ class RunningCoordinator:
         self._build_upkeep(context, heartbeats)
         list_backups = partial(self._jobs.list_jobs, JOB_KIND_BACKUP)
         self._monitor = HealthMonitor(config, context, self._leadership, self._queue, self._checks, list_backups)
+        self._main_repository = MainRepository(context, self._monitor)
 
         # Calls that need the leading coordinator are forwarded to it. The hooks reject calls that the cluster's role
         # forbids, for example on a standby, and fill in the repository if a request omits it.
@@ -221,7 +222,7 @@ class RunningCoordinator:
             hook_builders=[
                 partial(build_role_check, client.admin.get_replication),
                 partial(build_token_check, client.admin.get_replication),
-                MainRepository(context, self._monitor).build_hook,
+                self._main_repository.build_hook,
             ],
         )
         self._add_services(context, intake)
@@ -243,7 +244,11 @@ class RunningCoordinator:
         )
 
         self._statements = StatementSearch(
-            client, context.lineage_checker, context.policies.is_archive_paused, self._archiver_link
+            client,
+            context.lineage_checker,
+            context.policies.is_archive_paused,
+            self._archiver_link,
+            lambda: self._main_repository.find_archive_repository(),  # noqa: PLW0108 - it is created after the jobs
         )
         processes = RecoveryProcesses(
             cluster=config.cluster,

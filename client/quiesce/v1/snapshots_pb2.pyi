@@ -280,7 +280,8 @@ class ListSnapshotsRequest(_message.Message):
     """Return only the snapshots with this label."""
     policy: _builtins.str
     """Return only the snapshots of this policy, and damaged ones, whose policy is unknown. If `repository` is empty, the
-    policy's repository is used.
+    policy's repository is used. Coordinators before 0.8.0 ignore it, unless `repository` ends with
+    `(needs a coordinator of version 0.8.0)`, which they reject.
     """
     def __init__(
         self,

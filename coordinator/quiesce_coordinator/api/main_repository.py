@@ -3,6 +3,7 @@
 The main repository is the one that currently receives the backups. That is usually `default`, but after a failover
 `default` may have been lost with the primary site. Commands must then keep working without an extra option or a
 configuration change. A request with a policy gets that policy's repository, and a restore compares all repositories.
+A recovery or a drill up to `end` gets the repository of continuous backup.
 """
 
 import asyncio
@@ -11,6 +12,7 @@ import time
 from functools import partial
 from typing import Any
 
+from quiesce.client.coordinator.calls import VERSION_MARK
 from quiesce.durations import PROBE_TIMEOUT_S
 from quiesce.errors import QuiesceError
 from quiesce.v1.backup_job_pb2 import CreateBackupRequest
@@ -19,10 +21,17 @@ from quiesce.v1.drills_pb2 import RunDrillRequest
 from quiesce.v1.recovery_job_pb2 import RecoverRequest
 from quiesce.v1.snapshots_pb2 import ListRepositoriesRequest, ListSnapshotsRequest, RestoreSnapshotRequest
 from quiesce_coordinator.health.monitor import HealthMonitor
-from quiesce_coordinator.scheduling.policies import BackupPolicy, choose_main_repository, choose_policy_repository
+from quiesce_coordinator.repositories.access import RepositoryHandle
+from quiesce_coordinator.scheduling.policies import (
+    BackupPolicy,
+    choose_main_repository,
+    choose_policy_repository,
+    find_continuous_policy,
+)
 from quiesce_coordinator.upkeep.queue import UpkeepContext
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.server.admission import RequestHook
+from quiesce_core.snapshot.manifest import LATEST
 
 # A single query makes thousands of these calls after opening a snapshot, so they use the cached repository name.
 _PAGE_READS = {f"/quiesce.v1.SnapshotRecords/{name}" for name in ("ListPages", "ReadPages", "Get", "ReadSegments")}
@@ -45,12 +54,28 @@ class MainRepository:
         max_age_s = _PAGE_READ_MAX_AGE_S if method in _PAGE_READS else 0.0
         return partial(self._complete_request, max_age_s)
 
+    async def find_archive_repository(self) -> RepositoryHandle | None:
+        """Return the repository of this cluster's continuous backup, or None if there is none, or no other one."""
+        repositories = self._context.repositories
+        if repositories.configured.keys() <= {DEFAULT_REPOSITORY}:
+            return None
+        policies, _ = await self._load_state()
+        policy = find_continuous_policy(policies)
+        if policy is None or policy.is_paused_since_restore or not repositories.find_location(policy.repositories[0]):
+            return None
+        return repositories.get(policy.repositories[0])
+
     async def _complete_request(self, max_age_s: float, request: Any) -> None:
+        if isinstance(request, ListSnapshotsRequest):
+            request.repository = request.repository.removesuffix(VERSION_MARK)
         if not _means_main_repository(request):
             return
         if isinstance(request, RecoverRequest | ListSnapshotsRequest) and request.policy:
             policies, replication = await self._load_state()
             request.repository = choose_policy_repository(request.policy, policies, replication)
+            return
+        if _means_newest_data(request) and (continuous := await self.find_archive_repository()):
+            request.repository = continuous.name
             return
         if time.monotonic() - self._chosen_s >= max_age_s:
             self._name = choose_main_repository(*await self._load_state())
@@ -67,6 +92,15 @@ class MainRepository:
             policies = list(self._monitor.state.policies or ())
             replication = self._monitor.state.replication
         return policies, replication
+
+
+def _means_newest_data(request: object) -> bool:
+    """Return whether a recovery or a drill asks for the end of this cluster's history, from any snapshot."""
+    if not isinstance(request, RecoverRequest | RunDrillRequest):
+        return False
+    if isinstance(request, RecoverRequest) and request.source_cluster:
+        return False
+    return request.at.HasField("end") and request.snapshot_id.removesuffix(VERSION_MARK) in ("", LATEST)
 
 
 def _means_main_repository(request: object) -> bool:

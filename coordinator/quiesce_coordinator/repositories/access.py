@@ -222,6 +222,11 @@ class RepositoryHandle:
         """The protection that the repository must have. Its id is empty if the cluster has never used it."""
         return self._known.get_expected_protection(self.location)
 
+    def list_others(self) -> list[RepositoryHandle]:
+        """Return the other configured repositories."""
+        locations = dict.fromkeys(self._owner.configured.values())
+        return [RepositoryHandle(self._owner, location) for location in locations if location != self.location]
+
     async def run[Result](
         self,
         call: Callable[[Repository], Result],

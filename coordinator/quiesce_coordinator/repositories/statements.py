@@ -49,7 +49,8 @@ from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.history import ClusterHistory, open_history
 from quiesce_core.repository.archive.search import MAX_STATEMENT_PAUSE_MS
 from quiesce_core.repository.archive.window import compute_window
-from quiesce_core.repository.snapshots.choice import ChosenPoint, PointRequest, choose_point_in
+from quiesce_core.repository.snapshots.choice import ChosenPoint, PointRequest, choose_point
+from quiesce_core.repository.snapshots.copies import RepositorySource
 from quiesce_core.repository.snapshots.names import SnapshotFilter, resolve_name
 from quiesce_core.repository.snapshots.targets import resolve_position
 from quiesce_core.repository.storage.gateway import ReadAbandoned
@@ -67,7 +68,8 @@ _HINT_SHARE = 0.25
 class StatementSearch:
     """Finds statements and times in the archive of the running cluster. Searches raise ChangeLogOff and NoArchive.
 
-    `is_archive_paused` returns whether the policy with continuous backup is paused.
+    `is_archive_paused` returns whether the policy with continuous backup is paused. `find_archive_repository` returns
+    that policy's repository, or None if there is no such policy or only one repository.
     """
 
     def __init__(
@@ -76,11 +78,13 @@ class StatementSearch:
         lineage_checker: LineageChecker,
         is_archive_paused: Callable[[], Awaitable[bool]],
         archiver_link: ArchiverLink,
+        find_archive_repository: Callable[[], Awaitable[RepositoryHandle | None]],
     ) -> None:
         self._client = client
         self._lineage_checker = lineage_checker
         self._is_archive_paused = is_archive_paused
         self._archiver_link = archiver_link
+        self.find_archive_repository = find_archive_repository
 
     async def choose_point(self, repository: RepositoryHandle, request: PointRequest) -> ChosenPoint:
         """Call `choose_point` for the running cluster, which reads a single repository.
@@ -88,15 +92,28 @@ class StatementSearch:
         The archive lags behind the cluster, so a recent target such as "five seconds ago" can be outside the recovery
         window at first. In that case, wait for the archiver and search once more. If archiving is off, stuck or has
         diverged, raise the error of the first search.
+
+        For `end` or a time, the repository is compared with that of continuous backup, which may reach further.
         """
         target = request.target
+        others: dict[str, RepositorySource] = {}
+        continuous = await self.find_archive_repository() if request.target_kind in ("end", "time_ms") else None
+        if continuous is not None:
+            for other in repository.list_others():
+                # If the archiver is stuck, a snapshot in any repository can be newer than the end of its archive.
+                if request.target_kind == "end" or other.location == continuous.location:
+                    others[other.name] = other.open
 
         async def resolve(live_log: tuple[str, ChangeLogStatus] | None) -> ChosenPoint:
             """Search the archive. `live_log` is the running cluster's timeline id and change log status, if known.
 
             It can prove that nothing changed after the last archived change, so that a later time is restorable too.
             """
-            return await repository.run(lambda opened: choose_point_in(opened, replace(request, live_log=live_log)))
+            wanted = replace(request, live_log=live_log, repository=repository.location)
+            chosen = await repository.run(lambda opened: choose_point({repository.location: opened, **others}, wanted))
+            if continuous is not None and request.target_kind == "end":
+                _report_lag(chosen, repository, continuous.name, request.policy)
+            return chosen
 
         try:
             return await resolve(live_log=None)
@@ -378,3 +395,21 @@ class StatementSearch:
             )
         finally:
             is_abandoned.set()
+
+
+def _report_lag(chosen: ChosenPoint, repository: RepositoryHandle, continuous_name: str, policy: str) -> None:
+    """Warn if `end` may not be the newest data. Refuse that with a policy, whose user has not chosen a repository."""
+    if newer := chosen.newer_copy:
+        lag = (
+            f"repository {repository.name} lags behind repository {newer.name}, which reaches up to "
+            f'{format_time(newer.end_ms)}. For that data, use `repository="{newer.name}"`'
+        )
+    elif continuous_name in chosen.unusable_names:
+        lag = f"repository {continuous_name} may contain newer data, but cannot be read"
+    else:
+        return
+    if policy:
+        detail = f'{lag}. For the older data, use `repository="{repository.name}"`. In either case, omit the policy'
+        raise OutsideRecoveryWindow(repository=repository.location, target="the end of the archive", detail=detail)
+    if chosen.point is not None:
+        chosen.point.warnings.append(lag)

@@ -44,6 +44,7 @@ from quiesce_core.recovery.hidden import (
     format_replaced_name,
     get_target_database,
 )
+from quiesce_core.recovery.latest.changes import ArchiveRepository
 from quiesce_core.recovery.latest.guard import LatestGuard
 from quiesce_core.recovery.worksheet import batch_items, open_worksheet
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
@@ -59,7 +60,11 @@ _NEW_VERSIONS = range(1 << 28, 1 << 29)
 
 
 async def recover_database(
-    client: DaemonClient, point: RecoveryPoint, request: RecoverRequest, attempt: RecoveryAttempt
+    client: DaemonClient,
+    point: RecoveryPoint,
+    request: RecoverRequest,
+    attempt: RecoveryAttempt,
+    continuous: ArchiveRepository | None = None,
 ) -> RecoveryReport:
     """Copy a database from a recovery point into the cluster. A dry run only checks that this is possible.
 
@@ -82,7 +87,8 @@ async def recover_database(
     # A dry run needs this too, because the constructor raises if the source database is missing or incomplete.
     copy = await asyncio.to_thread(_DatabaseCopy, client, point, request, attempt)
     lineage = Lineage.from_member_list(members)
-    await LatestGuard(client, point, request, attempt, lineage).check_database(copy.source_definition)
+    guard = LatestGuard(client, point, request, attempt, lineage, continuous)
+    await guard.check_database(copy.source_definition)
     is_own_lineage = lineage.includes(point.manifest)
     if not request.dry_run:
         await copy.fill_hidden_database()

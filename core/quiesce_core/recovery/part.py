@@ -63,6 +63,7 @@ from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.checks import DraftChecker
 from quiesce_core.recovery.fields import FieldDifference, add_field_changes, compare_fields
 from quiesce_core.recovery.hidden import get_target_database
+from quiesce_core.recovery.latest.changes import ArchiveRepository
 from quiesce_core.recovery.latest.guard import LatestGuard
 from quiesce_core.recovery.planning import LinkTask, PlannedChange, PlanRules, RecordTask
 from quiesce_core.recovery.schema.comparison import (
@@ -103,7 +104,11 @@ _MAX_REPORTED_CLASSES = 20
 
 
 async def recover_part(
-    client: DaemonClient, point: RecoveryPoint, request: RecoverRequest, attempt: RecoveryAttempt
+    client: DaemonClient,
+    point: RecoveryPoint,
+    request: RecoverRequest,
+    attempt: RecoveryAttempt,
+    continuous: ArchiveRepository | None = None,
 ) -> RecoveryReport:
     """Recover the selected classes and records from a recovery point into the live database.
 
@@ -141,7 +146,7 @@ async def recover_part(
         if attempt.closes_security:
             source = GuardedDatabase(source, find_security_classes(old_schema))
         await recovery.select_records(source)
-        guard = LatestGuard(client, point, request, attempt, lineage)
+        guard = LatestGuard(client, point, request, attempt, lineage, continuous)
         await guard.check_part(source, live, sheet, recovery.rules.graph)
         return await recovery.apply_tasks()
 

@@ -108,7 +108,8 @@ def make_lineage_checker(cluster: InProcessCluster) -> LineageChecker:
 
 def make_statement_search(cluster: InProcessCluster) -> StatementSearch:
     is_paused = AsyncMock(return_value=False)
-    return StatementSearch(cluster.async_client, make_lineage_checker(cluster), is_paused, ArchiverLink())
+    find_other = AsyncMock(return_value=None)
+    return StatementSearch(cluster.async_client, make_lineage_checker(cluster), is_paused, ArchiverLink(), find_other)
 
 
 def make_context(cluster: InProcessCluster, repositories: Repositories, clock: Callable[[], int]) -> UpkeepContext:

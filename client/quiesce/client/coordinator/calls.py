@@ -46,6 +46,9 @@ _CHUNK_BYTES = 1 << 20
 # These errors suggest that another coordinator may now be the leader.
 COORDINATOR_LOST = (CoordinatorNotLeader, JobTakenOver, Unavailable, DeadlineExceeded)
 
+# Appended to a name in a request whose other fields an older coordinator would ignore, so that it rejects the name.
+VERSION_MARK = "(needs a coordinator of version 0.8.0)"
+
 
 class _RepositoryOutage:
     """Lets one call wait up to `limit_s` seconds for a repository. The coordinator itself only waits a few seconds."""

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 import structlog
 
 from quiesce.client.coordinator.jobs import is_unfinished
-from quiesce.errors import DrillRunning, QuiesceError
+from quiesce.errors import DrillRunning, LevelTooLow, QuiesceError
 from quiesce.v1.drill_job_pb2 import DrillReport
 from quiesce.v1.drills_pb2 import RunDrillRequest
 from quiesce.v1.jobs_pb2 import JOB_KIND_DRILL, Job
@@ -31,6 +31,8 @@ log = structlog.get_logger("drill")
 
 # A drill that crashes every coordinator that runs it must not be retried forever.
 MAX_ATTEMPTS = 5
+# Below this cluster level, a coordinator of version 0.7.0 may take over, and would test the base snapshot of a point.
+_POINT_LEVEL = 6
 # The fields of `DrillReport` that say what to test. The others are results.
 _REQUEST_FIELDS = ("assertions", "at", "point")
 
@@ -81,6 +83,7 @@ class DrillHandler(JobHandler):
 
         Raises:
             QuiesceError: see `choose_point`. Raising it before the job exists keeps it from counting as a failed drill.
+            LevelTooLow: the drill is for a point in time, and a rollback is still possible.
         """
         repository = self._repositories.get(job.repository)
         job.id = job.id or f"drill-{generate_id()}"
@@ -89,13 +92,16 @@ class DrillHandler(JobHandler):
         if target is None and is_generated_snapshot_id(job.snapshot_id):
             # If this snapshot is missing or damaged, that is the result of the drill.
             return
-        lineage = Lineage.from_member_list((await self._client.admin.members()).proto)
+        members = (await self._client.admin.members()).proto
+        lineage = Lineage.from_member_list(members)
         request = PointRequest(job.snapshot_id, target, policy=job.policy if target else "", lineage=lineage)
         # The scheduler calls this too, and must not wait for an outage to end.
         with limit_retries(get_caller_timeout_s()):
             chosen = await self._statements.choose_point(repository, request)
         job.snapshot_id = chosen.snapshot.snapshot_id
         if chosen.point is not None:
+            if members.level.level < _POINT_LEVEL:
+                raise LevelTooLow(level=members.level.level, needed=_POINT_LEVEL)
             job.drill.point.CopyFrom(chosen.point)
 
     def admit(self, job: Job, jobs: Sequence[Job]) -> None:  # noqa: ARG002

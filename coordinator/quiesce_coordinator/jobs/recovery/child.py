@@ -5,6 +5,7 @@ cancel the process, the coordinator sends SIGKILL.
 """
 
 import asyncio
+from functools import partial
 from itertools import chain
 from pathlib import Path
 
@@ -35,10 +36,11 @@ from quiesce_core.daemon.child_memory import cap_at_own_limit
 from quiesce_core.daemon.child_protocol import Parent
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.database import recover_database
+from quiesce_core.recovery.latest.changes import ArchiveRepository
 from quiesce_core.recovery.part import recover_part
 from quiesce_core.recovery.undo import undo_statement
 from quiesce_core.recovery.undo_selection import get_database_id
-from quiesce_core.repository import open_repository
+from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.snapshots.names import find_snapshot_id
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.repository.snapshots.snapshot_file import open_snapshot_file
@@ -107,6 +109,17 @@ class _SupervisedAttempt(RecoveryAttempt):
         return job.recovery
 
 
+def _open_repository(source: RecoverySource) -> Repository:
+    return open_repository(resolve_shared_repository(source.repository), expected=source.protection)
+
+
+def _describe_continuous(task: RecoveryTask) -> ArchiveRepository | None:
+    if (source := task.continuous) is None:
+        return None
+    is_elsewhere = source.repository != task.source.repository
+    return ArchiveRepository(source.name, partial(_open_repository, source) if is_elsewhere else None)
+
+
 def _open_point(source: RecoverySource, request: RecoverRequest, attempt: RecoveryAttempt) -> RecoveryPoint:
     """Open the recovery point to read from, which is either in an uploaded snapshot file or in a repository."""
     if source.file:
@@ -116,7 +129,7 @@ def _open_point(source: RecoverySource, request: RecoverRequest, attempt: Recove
             raise UnknownSnapshot(snapshot_id=request.snapshot_id, repository=source.name)
         _validate_documents(point, request.database, attempt)
     else:
-        repository = open_repository(resolve_shared_repository(source.repository), expected=source.protection)
+        repository = _open_repository(source)
         point = RecoveryPoint(
             repository,
             repository.read_manifest(request.snapshot_id),
@@ -183,7 +196,7 @@ async def _run_engine(task: RecoveryTask, job: Job, parent: Parent[JobProgress])
             if request.HasField("undo"):
                 return await undo_statement(client, point, request, attempt)
             recover = recover_part if request.HasField("selection") else recover_database
-            return await recover(client, point, request, attempt)
+            return await recover(client, point, request, attempt, _describe_continuous(task))
 
 
 async def run_recovery(task: RecoveryTask, parent: Parent[JobProgress]) -> None:

@@ -30,6 +30,8 @@ class RecoveryTask(msgspec.Struct, frozen=True):
     job: bytes
     # The record id of the stored job, or None for a dry run.
     document: tuple[int, int] | None
+    # For `latest`: the repository of continuous backup, if there are several repositories.
+    continuous: RecoverySource | None = None
 
 
 def hide_record_values(job: Job, replacement: str) -> None:

@@ -152,6 +152,7 @@ class RecoveryProcesses:
                 source=source,
                 job=job.SerializeToString(),
                 document=None if document is None else document.parts,
+                continuous=await self._find_continuous_source(job.recovery.request),
             )
             directory = resources.enter_context(self._scratch.allocate())
             deadline_s = time.monotonic() + RECOVERY_S
@@ -171,6 +172,13 @@ class RecoveryProcesses:
                         raise RecoveryTooLarge(limit=format_duration(RECOVERY_S))
             except ChildFailed as failure:
                 raise RecoveryInterrupted(detail=failure) from failure
+
+    async def _find_continuous_source(self, request: RecoverRequest) -> RecoverySource | None:
+        """Return where else to look for the writes after `latest`. Only the child opens it, and only if it must."""
+        repository = await self._statements.find_archive_repository() if request.protects_later_writes else None
+        if repository is None:
+            return None
+        return RecoverySource(repository.address_with_profile, repository.expected_protection, name=repository.name)
 
     async def _check_undo_is_covered(self, request: RecoverRequest, result: Recovery) -> None:
         """Clear `can_undo_instead` in the result of a dry run, unless the archive has all changes since its point."""

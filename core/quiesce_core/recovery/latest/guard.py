@@ -13,7 +13,7 @@ from quiesce.v1.changes_pb2 import Change
 from quiesce.v1.databases_pb2 import Database
 from quiesce.v1.recovery_job_pb2 import ON_CONFLICT_OVERWRITE, ON_CONFLICT_SKIP, RecoverRequest
 from quiesce_core.recovery.attempt import RecoveryAttempt
-from quiesce_core.recovery.latest.changes import LaterChanges
+from quiesce_core.recovery.latest.changes import ArchiveRepository, LaterChanges
 from quiesce_core.recovery.latest.losses import DatabaseLosses, Harm, PartLosses, Suspect
 from quiesce_core.recovery.vertices import GraphSchema
 from quiesce_core.recovery.worksheet import Worksheet, batch_items
@@ -37,11 +37,13 @@ class LatestGuard:
         request: RecoverRequest,
         attempt: RecoveryAttempt,
         lineage: Lineage,
+        continuous: ArchiveRepository | None,
     ) -> None:
         self._snapshot = point.snapshot
         self._request = request
         self._attempt = attempt
-        self._changes = LaterChanges(client, point, lineage)
+        self._changes = LaterChanges(client, point, lineage, continuous)
+        self._continuous = continuous
         # Another cluster keeps its own writes. A run that has begun to write must be able to finish.
         self._applies = request.protects_later_writes and lineage.includes(point.snapshot) and not attempt.start_index
 
@@ -55,6 +57,7 @@ class LatestGuard:
             suspect = losses.suspects.chosen
             is_known = self._changes.reaches_present or (suspect is not None and suspect.harm is Harm.DROPPED)
             raise self._build_error("records were inserted or updated after it", suspect if is_known else None)
+        self._refuse_unread()
 
     async def check_part(self, source: PointDatabase, live: LiveDatabase, sheet: Worksheet, graph: GraphSchema) -> None:
         """Refuse a partial recovery if a selected record was written, and is deleted or would be overwritten."""
@@ -82,6 +85,12 @@ class LatestGuard:
                     if task is not None and task.selected and graph.list_differences(current, task.record):
                         detail = _describe_record(rid, "would be overwritten")
                         raise self._build_error(detail, suspect if self._changes.reaches_present else None)
+        self._refuse_unread()
+
+    def _refuse_unread(self) -> None:
+        if self._changes.has_unread:
+            detail = "some changes after it cannot be checked, because no archive continues from it without a gap"
+            raise self._build_error(detail, None)
 
     async def _read_changes(self, visit: Callable[[Change], None], *, with_bodies: bool = False) -> None:
         def visit_and_report(change: Change) -> None:
@@ -100,12 +109,18 @@ class LatestGuard:
         snapshot_id = self._snapshot.snapshot_id
         archived_until = self._changes.archived_until
         repository = ["--repository", request.repository] if request.repository else []
+        continuous = ["--repository", self._continuous.name] if self._continuous else []
+        is_elsewhere = self._continuous is not None and self._continuous.open is not None
+        if suspect is not None and self._changes.is_beyond_gap(suspect.position):
+            suspect = None
         statement = None if suspect is None else format_statement_id(suspect.statement_id)
         if suspect is None:
             state = "the last archived state"
             # A policy's snapshot may contain only some databases, and then cannot be the base of a point in time.
             base = [snapshot_id] if self._snapshot.complete else []
             later = [*base, "--at", str(archived_until), *repository]
+            if is_elsewhere and (self._changes.continued_until or self._changes.has_unread):
+                later = ["--at", str(self._changes.continued_until or "end"), *continuous]
         elif not self._changes.can_replay(suspect.position):
             # The error suggests an undo instead.
             state = f"statement {statement} of {format_time(suspect.time_ms)}"
@@ -113,9 +128,8 @@ class LatestGuard:
         else:
             state = f"the state before statement {statement} of {format_time(suspect.time_ms)}"
             later = ["--before", str(statement)]
-            # A newer statement reaches the main repository first.
-            if suspect.position <= archived_until:
-                later += repository
+            # A newer statement reaches the repository of continuous backup first.
+            later += repository if suspect.position <= archived_until else continuous
             if request.source_cluster:
                 later += ["--source-cluster", request.source_cluster]
         return LatestLosesWrites(

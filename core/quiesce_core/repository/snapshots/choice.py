@@ -108,13 +108,15 @@ class ChosenPoint:
     newer_copy: NewerCopy | None = None
     # Whether the request could also mean `newer_copy`, because neither its repository nor its policy rules that out.
     could_mean_newer_copy: bool = False
+    # The repositories that could not be compared with the one that the request names.
+    unusable_names: tuple[str, ...] = ()
 
 
 def choose_point(repositories: Mapping[str, RepositorySource], request: PointRequest) -> ChosenPoint:
     """Return the recovery point that a request means. This changes nothing.
 
-    `repositories` contains the candidates by name. A running cluster passes one. A restore passes all that are
-    configured, and gets the one that reaches furthest among those that have the point. The first one wins a tie.
+    `repositories` contains the candidates by name. A running cluster names the one to use. A restore passes all that
+    are configured, and gets the one that reaches furthest among those that have the point. The first one wins a tie.
 
     Raises:
         RepositoryChoiceRequired: a repository that may have newer data is silent, unusable or damaged.
@@ -132,6 +134,7 @@ def choose_point(repositories: Mapping[str, RepositorySource], request: PointReq
     except (OutsideRecoveryWindow, UnknownSnapshot) as error:
         raise _add_alternatives(error, request, candidates, copies) from None
 
+    chosen = replace(chosen, unusable_names=tuple(failures))
     is_exact = chosen.point is not None and request.target_kind != "end"
     if len(copies) == 1 or (is_exact and len(candidates) == len(copies)):
         return chosen

@@ -8,6 +8,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
@@ -110,7 +111,9 @@ async def site(tmp_path: Path) -> AsyncIterator[ServedRepositories]:
     service = SnapshotRecordsService(
         repositories=Repositories(InProcessCluster().async_client, configured, list_authority_fingerprints=list),
         fetch_members=fetch_members,
-        statements=StatementSearch(cast("Any", None), cast("Any", None), cast("Any", None), ArchiverLink()),
+        statements=StatementSearch(
+            cast("Any", None), cast("Any", None), cast("Any", None), ArchiverLink(), AsyncMock(return_value=None)
+        ),
         policies=cast("Any", None),
         admission=AdmissionController("here"),
     )

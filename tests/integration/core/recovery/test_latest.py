@@ -16,6 +16,7 @@ from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.snapshot.lineage import Lineage
 from tests.support.core.archived_site import ArchivedSite, site
 from tests.support.core.site import ADA, BOB, CY, NAME, recover_whole
+from tests.support.nodes.changes import trim
 
 pytestmark = pytest.mark.extended
 
@@ -155,6 +156,14 @@ def test_deletion_in_a_gap_suggests_the_last_archived_state(site: ArchivedSite, 
     assert (snapshot_id, option) == (latest.snapshot.snapshot_id, "--at")
     point = RecoveryPoint(site.repository, latest.snapshot, until=ChangePosition.parse(position))
     assert recover(site, point, **ITEMS).records == 3
+
+
+def test_trimmed_changes_in_a_gap_are_no_proof(site: ArchivedSite, latest: RecoveryPoint) -> None:
+    site.sql("INSERT INTO Item SET price = 9", "DELETE FROM Item WHERE price = 9")
+    site.flush(gap="the bucket was unreachable")
+    site.replica.apply_ok(trim(site.position))
+    for fields in (ITEMS, {"replace": True}):
+        assert "cannot be checked" in refuse(site, latest, **fields).message()
 
 
 def test_promoted_standby_without_a_snapshot(site: ArchivedSite, latest: RecoveryPoint) -> None:

@@ -5,8 +5,10 @@ from pathlib import Path
 
 import pytest
 
+from quiesce.errors import ChangeTooLarge
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_node.offline.restore import restore_node
+from quiesce_node.state import change_log
 from quiesce_node.store import keys
 from quiesce_node.store.engine import INDEXES
 from tests.support.core.archived_site import ArchivedSite
@@ -64,6 +66,17 @@ def test_restore_and_recovery_keep_the_owners(tmp_path: Path, statements: list[s
     restored = new_replica(tmp_path / "new")
     with closing(restored.state):
         assert read_owners(restored) == owners
+
+
+@pytest.mark.parametrize("statement", ["DROP CLASS Toy", "ALTER CLASS Loose SUPERCLASS +Item"])
+def test_remedy_for_too_many_moved_keys_works(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, statement: str) -> None:
+    site = ArchivedSite(tmp_path)
+    fill(site)
+    monkeypatch.setattr(change_log, "CHANGE_KEYS_BYTES", 1)
+    with pytest.raises(ChangeTooLarge, match="drop the DICTIONARY indexes of those superclasses first"):
+        site.sql(statement)
+    site.sql("DROP INDEX Item.code", statement, "CREATE INDEX Item.code DICTIONARY")
+    assert len(read_owners(site.replica)) == 2
 
 
 def test_standby_keeps_the_owners(tmp_path: Path) -> None:

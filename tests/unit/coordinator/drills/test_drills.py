@@ -22,6 +22,7 @@ from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_OPERATOR
 from quiesce.v1.drill_job_pb2 import Assertion
 from quiesce.v1.drills_pb2 import RunDrillRequest
 from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED, Job
+from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce.v1.policies_pb2 import GetPolicyRequest
 from quiesce.v1.users_pb2 import User
 from quiesce_cli.json_forms import format_enum
@@ -50,6 +51,7 @@ from tests.support.coordinator.parts import (
 )
 from tests.support.coordinator.specs import make_spec
 from tests.support.nodes.changes import set_change_log
+from tests.support.nodes.entries import command
 
 HOUR = 3_600_000
 START = 1_795_000_000_000 // HOUR * HOUR
@@ -277,6 +279,10 @@ async def test_drill_of_a_point_in_time_verifies_no_snapshot(coordinator: Coordi
     spec = make_spec("hourly", cron="0 0 1 1 *", assertions=[Assertion(database="people", query="SELECT true")])
     await coordinator.add(spec=spec, drills=None)
     async with serving(coordinator) as client:
+        coordinator.cluster.apply(command(raise_level=ClusterLevel(level=5, version="test")))
+        with pytest.raises(errors.LevelTooLow):
+            await client.run(at="2")
+        coordinator.cluster.apply(command(raise_level=ClusterLevel(level=6, version="test")))
         for policy in ("", "hourly"):
             job = (await (await client.run(at="2", policy=policy)).wait()).proto
             assert job.drill.origin.position == coordinator.temporary.until == ChangePosition(2).to_message()

@@ -4,6 +4,7 @@ import contextlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -46,7 +47,9 @@ class DelayedArchive:
         self.site = site
         self.requests_until_flush = -1
         world: Any = self
-        self.search = StatementSearch(site.cluster.async_client, world, self.is_archive_paused, ArchiverLink())
+        self.search = StatementSearch(
+            site.cluster.async_client, world, self.is_archive_paused, ArchiverLink(), AsyncMock(return_value=None)
+        )
         self.timeline_id = "c1"
 
     async def fetch_timeline_id(self, *_: object) -> str:

@@ -1,0 +1,135 @@
+"""The policy `nightly` writes to `default`, while continuous backup writes to `offsite`."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from quiesce.errors import (
+    InvalidRequest,
+    LatestLosesWrites,
+    OutsideRecoveryWindow,
+    RepositoryUnreachable,
+    UnknownRepository,
+    UnknownSnapshot,
+)
+from quiesce.v1.databases_pb2 import SchemaChange
+from quiesce.v1.recovery_job_pb2 import Recovery
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget
+from quiesce_coordinator.api import jobs, main_repository, snapshots
+from quiesce_coordinator.jobs.recovery import child
+from quiesce_core.repository import open_repository
+from quiesce_core.snapshot.lineage import Lineage
+from tests.support.cluster.sites import Site, cut_off_repository, run_sites
+from tests.support.nodes import entries
+from tests.support.nodes.changes import trim
+
+pytestmark = pytest.mark.extended
+
+
+def run_scenario(directory: Path, scenario: Callable[[Site], Awaitable[None]]) -> None:
+    """Run a scenario on a site with one item in its snapshots, and four more in its archive."""
+
+    async def run() -> None:
+        addresses = {name: str(directory / name) for name in ("default", "offsite")}
+        for address in addresses.values():
+            open_repository(address, create=True)
+        site = Site(directory / "site", addresses)
+        await site.found(Lineage("production", "shop"))
+        try:
+            await site.client.raw.create_database("shop")
+            await site.client.raw.alter_schema("shop", [entries.new_class("Item")])
+            await site.client.raw.write("shop", [entries.create("Item")])
+            policies = site.coordinator.policies
+            await policies.create("live", cron="@yearly", repository="offsite", continuous=3_600, confirm=True)
+            await policies.create("nightly", cron="@yearly", confirm=True)
+            await asyncio.sleep(1)
+            for policy in ("live", "nightly"):
+                await (await site.coordinator.backups.create(policy=policy)).wait()
+            await site.client.raw.write("shop", [entries.create("Item")] * 4, statement_id=1)
+            await wait_for_archive(site)
+            await scenario(site)
+        finally:
+            await site.stop()
+
+    run_sites(run)
+
+
+async def wait_for_archive(site: Site) -> None:
+    await site.coordinator.snapshot_records.get_history("shop", repository="offsite")
+
+
+async def recover(site: Site, **options: Any) -> Recovery:
+    job = await site.coordinator.recoveries.run("latest", "shop", dry_run=True, **options)
+    return (await job.wait()).proto.recovery
+
+
+@pytest.mark.parametrize("is_trimmed", [False, True])
+def test_latest_is_checked_against_the_other_archive(tmp_path: Path, is_trimmed: bool) -> None:
+    async def scenario(site: Site) -> None:
+        await site.client.raw.alter_schema("shop", [SchemaChange(drop_class="Item")])
+        await wait_for_archive(site)
+        if is_trimmed:
+            site.cluster.apply(trim(site.cluster.replica.state.store.state.position))
+        for options in ({"policy": "nightly", "classes": ["Item"]}, {"repository": "default", "replace": True}):
+            with pytest.raises(LatestLosesWrites) as refusal:
+                await recover(site, **options)
+            option, statement, _, repository = refusal.value.fields["later"].split()
+            assert option == "--before"
+            before = RecoveryTarget(before_statement=int(statement, 16))
+            assert (await recover(site, at=before, repository=repository, classes=["Item"])).report.records == 5
+
+        def open_default(address: str, **options: Any) -> Any:
+            if address.endswith("offsite"):
+                raise RepositoryUnreachable(repository=address, detail="the test has cut it off")
+            return open_repository(address, **options)
+
+        with (
+            mock.patch.object(child, "open_repository", open_default),
+            pytest.raises(RepositoryUnreachable if is_trimmed else LatestLosesWrites),
+        ):
+            await recover(site, policy="nightly", classes=["Item"])
+
+    run_scenario(tmp_path, scenario)
+
+
+def test_end_never_silently_means_the_nightly_snapshot(tmp_path: Path) -> None:
+    async def scenario(site: Site) -> None:
+        end = {"at": "end", "target_database": "copy"}
+        with pytest.raises(OutsideRecoveryWindow, match="lags behind repository offsite"):
+            await recover(site, policy="nightly", **end)
+        with pytest.raises(OutsideRecoveryWindow, match="lags behind repository offsite"):
+            await site.coordinator.drills.run(policy="nightly", at="end")
+        with pytest.raises(OutsideRecoveryWindow, match="Repository offsite reaches further"):
+            await recover(site, policy="nightly", at="0 seconds ago", target_database="copy")
+        with cut_off_repository(str(tmp_path / "offsite")), pytest.raises(OutsideRecoveryWindow, match="newer data"):
+            await recover(site, policy="nightly", **end)
+        assert (await recover(site, **end)).report.records == 5
+        assert (await recover(site, policy="live", **end)).report.records == 5
+        named = await recover(site, repository="default", **end)
+        assert named.report.records == 1
+        assert "lags behind repository offsite" in named.request.point.warnings[-1]
+
+    run_scenario(tmp_path, scenario)
+
+
+def test_coordinator_that_ignores_new_fields_rejects_the_request(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(site: Site) -> None:
+        coordinator = site.coordinator
+        assert {snapshot.policy for snapshot in await coordinator.snapshots.list(policy="live")} == {"live"}
+        # Version 0.7.0 takes the mark for a part of the name.
+        for module in (jobs, main_repository, snapshots):
+            monkeypatch.setattr(module, "VERSION_MARK", "", raising=False)
+        with pytest.raises(UnknownRepository):
+            await coordinator.snapshots.list(policy="live")
+        with pytest.raises(UnknownSnapshot):
+            await coordinator.drills.run(at="end")
+        with pytest.raises(InvalidRequest):
+            await coordinator.drills.run(at="end", policy="live")
+
+    run_scenario(tmp_path, scenario)
