@@ -100,6 +100,8 @@ class Contents(NamedTuple):
     name: str
     snapshots: list[Snapshot]
     spans: list[Span]
+    # A restore point is only in the archive that was being written at the time, and in its copies.
+    point_names: set[str]
 
     def list_snapshots(self, cluster: Cluster) -> list[Snapshot]:
         return [snapshot for snapshot in self.snapshots if snapshot.cluster is cluster]
@@ -110,6 +112,10 @@ class Contents(NamedTuple):
     def find_last_index(self, cluster: Cluster) -> int:
         indexes = [span.until for span in self.spans if span.cluster is cluster]
         return max([0, *indexes, *(snapshot.index for snapshot in self.list_snapshots(cluster))])
+
+    def find_last_time_ms(self, cluster: Cluster) -> int:
+        times_ms = [span.until_ms for span in self.spans if span.cluster is cluster]
+        return max([0, *times_ms, *(snapshot.time_ms for snapshot in self.list_snapshots(cluster))])
 
     def list_archived_states(self, cluster: Cluster) -> list[State]:
         spans = [span for span in self.spans if span.cluster is cluster and not span.is_gap]

@@ -103,12 +103,11 @@ def _list_views(facts: Facts, request: Request) -> list[View]:
 def _list_heads(facts: Facts, request: Request, view: View) -> list[Cluster]:
     """Return the clusters whose history a restore can mean: those with backups that no other cluster has replaced."""
     writers = [cluster for cluster in facts.clusters if any(contents.list_snapshots(cluster) for contents in view)]
-    # An archive without a snapshot cannot be restored, but it must not be left out if it has the newest data.
-    stored = {
-        state.time_ms: one for one in facts.clusters for contents in view for state in contents.list_stored_states(one)
-    }
-    if stored and request.target is Target.END and stored[max(stored)] not in writers:
-        writers.append(stored[max(stored)])
+    # An archive without a snapshot cannot be restored, but its writes must not be left out if it reaches furthest.
+    furthest = max(facts.clusters, key=lambda cluster: max((one.find_last_time_ms(cluster) for one in view), default=0))
+    has_writes = any(contents.list_archived_states(furthest) for contents in view)
+    if request.target is Target.END and has_writes and furthest not in writers:
+        writers.append(furthest)
     # A promoted standby is the successor even before its first backup.
     for cluster in facts.clusters:
         if cluster.is_promoted and cluster.parent in writers and cluster not in writers:
@@ -266,8 +265,11 @@ def _list_lost_writes(request: Request, snapshot: Snapshot) -> Iterator[State]:
         return
     current = asker.states[-1].records or {}
     recovered = snapshot.state.records or {}
-    for before, after in pairwise(snapshot.cluster.states):
-        if after.index > snapshot.index and asker.includes(snapshot.cluster, after.index):
+    states = [
+        state for cluster in reversed(asker.history) for state in cluster.states if asker.includes(cluster, state.index)
+    ]
+    for before, after in pairwise(states):
+        if after.index > snapshot.index:
             for name, _ in (after.records or {}).items() - (before.records or {}).items():
                 is_overwritten = request.command is Command.REPLACE or (
                     request.command is Command.OVERWRITE and name in recovered
@@ -293,7 +295,8 @@ def _interpret_time(request: Request, view: View, head: Cluster) -> Meaning:
 
 
 def _interpret_mark(request: Request, view: View, head: Cluster, mark: Mark) -> Meaning:
-    replays = (replay for contents in view for replay in contents.iter_replays(mark.cluster))
+    knowing = [one for one in view if request.target is Target.BEFORE or request.value in one.point_names]
+    replays = (replay for contents in knowing for replay in contents.iter_replays(mark.cluster))
     is_covered = any(snapshot.index < mark.index <= span.until for snapshot, span in replays)
     is_own = mark.cluster is head or (head.includes(mark.cluster, mark.index) and not request.source)
     return Meaning([mark.state], is_covered and is_own)

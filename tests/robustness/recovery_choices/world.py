@@ -128,7 +128,7 @@ class World:
             snapshot.kept_until_ms = math.inf
 
     def _read_contents(self, name: str) -> Contents:
-        contents = Contents(name, [], [])
+        contents = Contents(name, [], [], set())
         window = compute_window(open_repository(self.addresses[name]))
         for manifest in window.manifests:
             position = manifest.log_position
@@ -142,6 +142,7 @@ class World:
             for span in (*timeline.coverage.spans, *timeline.coverage.gaps):
                 indexes = span.after.log_index, span.until.log_index
                 contents.spans.append(Span(cluster, *indexes, span.until_ms, is_gap=bool(span.gap)))
+                contents.point_names.update(point.name for point in span.restore_points)
         return contents
 
     def _note_state(self, cluster: Cluster) -> None:
