@@ -1589,8 +1589,8 @@ class RecoveryTarget(Model[recovery_target_pb2.RecoveryTarget], message=recovery
         name: ``str | None``. The state at the restore point with this name.
         relative: ``bool``. `time` was computed from the current time, as for "10 minutes ago". If a restore with such a
             target is repeated after an interruption, it keeps the recovery point of its first attempt.
-        preferred_name: ``str``. With `time`: the user's text, if it is also a valid name. A restore point with this
-            name replaces the time.
+        fallback_time: ``datetime | None``. With `name`: a time, which applies if no restore point or label has ever had
+            that name.
     """
 
     time: datetime | None
@@ -1599,7 +1599,7 @@ class RecoveryTarget(Model[recovery_target_pb2.RecoveryTarget], message=recovery
     before_statement: str | None
     name: str | None
     relative: bool
-    preferred_name: str
+    fallback_time: datetime | None
 
 
 class RefusedRemoval(Model[retention_pb2.RefusedRemoval], message=retention_pb2.RefusedRemoval):
@@ -2484,12 +2484,13 @@ class UndoSelection(Model[recovery_job_pb2.UndoSelection], message=recovery_job_
         since: ``datetime | None``. Selects every statement that wrote at or after this time. Statements are selected in
             full. Requires either `user`, or both a database and an end.
         since_name: ``str``. Selects every write after a restore point, or after a snapshot that is named by its label
-            or id. Requires `user` or a database. If an end has both a name and a time, the time applies only if nothing
-            has the name.
+            or id. Requires `user` or a database.
         until: ``datetime | None``. With `since` or `since_name`: only the statements that had begun by this time.
             Defaults to now.
         until_name: ``str``. Instead of `until`: only the statements that had begun before this restore point or
             snapshot.
+        since_fallback: ``datetime | None``. With `since_name`: a time, which applies if nothing has ever had that name.
+        until_fallback: ``datetime | None``. Like `since_fallback`, for `until_name`.
         period: ``StatementPeriod | None``. To undo exactly the statements that a dry run has shown, repeat its request
             with its `resolved.period`.
         resolved: ``ResolvedUndo | None``. The selected statements. The coordinator sets this field once per job.
@@ -2502,6 +2503,8 @@ class UndoSelection(Model[recovery_job_pb2.UndoSelection], message=recovery_job_
     since_name: str
     until: datetime | None
     until_name: str
+    since_fallback: datetime | None
+    until_fallback: datetime | None
     period: StatementPeriod | None
     resolved: ResolvedUndo | None
 

@@ -70,6 +70,8 @@ _DAY_FORMS = (
 # `date` and git print the year after the time of day.
 _LATE_YEAR = _compile(r" (\d{4})(?= |$)")
 _YEAR_NOT_FIRST = _compile(r"\d\d?([-/.])\d\d?\1(?:\d{4}|\d\d)(?:[ ,T_].*)?")
+# Two digits after a day without a year, as in `18-Dec-23`, unless they clearly begin a time of day.
+_YEAR_OR_HOUR = _compile(r"(?:[/-]|,? (?!\d\d(?:[:.]\d| ?[ap]\.?m\b))|[_:](?=\d\d(?: |$)))(\d\d)(?!\d)")
 
 _SEPARATOR = r"(?:,? at |, |[ T_:-])"
 _FRACTION = r"(?:[.,](?P<fraction>\d{1,9}))?"
@@ -79,29 +81,28 @@ _ZONE = (
     r"(?: ?(?:UTC|GMT)?(?P<offset>[+-]\d\d?(?::?[0-5]\d(?::[0-5]\d)?)?))?"
     r"(?:(?: |(?=Z$|UTC$))(?P<zone>[a-z][\w/+-]*))?"
 )
-# Where hyphens separate the fields, `-15` is another field. Only `-0500` and `-05:00` are offsets there.
-_NO_SHORT_OFFSET = r"(?!-\d{1,3}\b(?!:))"
 _CLOCK_FORMS = (
     _compile(rf"{_SEPARATOR}(?P<hour>\d\d?):(?P<minute>\d\d)(?::(?P<second>\d\d){_FRACTION})?(?:{_HALF})?{_ZONE}"),
     _compile(rf"{_SEPARATOR}(?P<hour>\d\d?){_HALF}{_ZONE}"),
     # The forms of file names: `10-15`, `10.15.30` and `101530`.
     _compile(
         rf"{_SEPARATOR}(?P<hour>[01]?\d|2[0-3])(?P<separator>[-._])(?P<minute>[0-5]\d)"
-        rf"(?:(?P=separator)(?P<second>[0-5]\d){_FRACTION})?(?:{_HALF})?{_NO_SHORT_OFFSET}{_ZONE}"
+        rf"(?:(?P=separator)(?P<second>[0-5]\d){_FRACTION})?(?:{_HALF})?{_ZONE}"
     ),
-    _compile(rf"{_SEPARATOR}{_HOUR}(?P<minute>[0-5]\d)(?:(?P<second>[0-5]\d){_FRACTION})?{_NO_SHORT_OFFSET}{_ZONE}"),
+    _compile(rf"{_SEPARATOR}{_HOUR}(?P<minute>[0-5]\d)(?:(?P<second>[0-5]\d){_FRACTION})?{_ZONE}"),
     # `date -Ihours` prints `T10-05:00`.
-    _compile(rf"T{_HOUR}{_NO_SHORT_OFFSET}{_ZONE}"),
+    _compile(rf"T{_HOUR}(?!-\d{{1,3}}\b(?!:)){_ZONE}"),
     _compile(rf"(?:{_SEPARATOR}{_HOUR})?(?= |$){_ZONE}"),
 )
 # In ISO 8601, `T10-05` is ten o'clock at the offset -05:00.
 _HOUR_WITH_OFFSET = _compile(r"T\d\d-(?:0\d|1[0-2])")
+_ISO_BASIC_WITH_OFFSET = _compile(r"\d{8}T[\d.,]+-\d\d:?(?:00|30|45)")
 _OFFSET = _compile(r"([+-])(\d\d?):?(\d\d)?(?::(\d\d))?")
 _ABBREVIATION = re.compile(r"[A-Z]{3,5}|[a-z]{3,5}")
 
 
 class UnrecognizedTime(ValueError):
-    """The string does not clearly have the form of a time, so it may be the name of something."""
+    """The string does not resemble a time, so there is no particular reason to give."""
 
 
 def parse_time_ms(text: str, zone: tzinfo | None = None) -> int:
@@ -196,6 +197,11 @@ def _parse_absolute(text: str, now: datetime, user_zone: tzinfo | None) -> datet
     match = next(filter(None, (form.fullmatch(rest) for form in _CLOCK_FORMS)), None)
     if match is None:
         raise UnrecognizedTime
+    if _may_be_name_suffix(match) and not _ISO_BASIC_WITH_OFFSET.fullmatch(text):
+        raise ValueError(
+            f"is ambiguous, because `{match['offset']}` can be a UTC offset or a part of a name. Write a space before "
+            "an offset"
+        )
     clock_fields = match.groupdict("")
     if day_fields.get("word") and not clock_fields["hour"]:
         raise UnrecognizedTime(f'is a whole day. Add the time of day, as in "{day_fields["word"]} 14:00"')
@@ -228,15 +234,17 @@ def _split_day(text: str) -> tuple[dict[str, str], str]:
     """Return the fields of the day, and the rest, which starts with a separator. Without a day, it is today."""
     weekday = _WEEKDAY.match(text)
     text = text[weekday.end() :] if weekday else text
-    if year_not_first := _YEAR_NOT_FIRST.fullmatch(text):
-        # With hyphens, this is also a common form of a label.
-        error_type = UnrecognizedTime if year_not_first[1] == "-" else ValueError
-        raise error_type("is ambiguous, because countries order the day and the month differently. Write YYYY-MM-DD")
+    if _YEAR_NOT_FIRST.fullmatch(text):
+        raise ValueError("is ambiguous, because countries order the day and the month differently. Write YYYY-MM-DD")
 
     for form in _DAY_FORMS:
         if match := form.match(text):
             fields = match.groupdict("") | {"weekday": weekday["weekday"] if weekday else ""}
             rest = text[match.end() :]
+            if fields.get("year") == "" and (number := _YEAR_OR_HOUR.match(rest)):
+                raise ValueError(
+                    f"is ambiguous, because `{number[1]}` can be a year or an hour. Write YYYY-MM-DD hh:mm"
+                )
             if fields.get("year") == "" and (late_year := _LATE_YEAR.search(rest)):
                 fields["year"] = late_year[1]
                 rest = rest[: late_year.start()] + rest[late_year.end() :]
@@ -248,6 +256,18 @@ def _split_day(text: str) -> tuple[dict[str, str], str]:
     if weekday or not re.match(r"[0-9]{1,2}(?::| ?[apAP]\.?[mM])", clock):
         raise UnrecognizedTime
     return {"word": word}, f" {clock}"
+
+
+def _may_be_name_suffix(clock: re.Match[str]) -> bool:
+    """Return whether the UTC offset of a time of day could be a counter or a process id in a file name."""
+    if not (clock["offset"] or "").startswith("-"):
+        return False
+    before = clock.string[: clock.start("offset")]
+    if before.upper().endswith((" ", "UTC", "GMT")):
+        return False
+    # `date -Ihours` has its only colon in the offset.
+    colon_part = before[1:] if clock.groupdict().get("minute") else clock["offset"]
+    return before.startswith(("_", "-")) or ":" not in colon_part
 
 
 def _build_day(fields: dict[str, str], today: date) -> date:

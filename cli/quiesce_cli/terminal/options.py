@@ -566,11 +566,17 @@ class MutatingCommand(click.Command):
 
 
 class ProtectingCommand(MutatingCommand):
-    """A command that makes or maintains backups."""
+    """A command that makes or maintains backups. `guarded_options` names the parameters with which it can do harm."""
 
-    def needs_selected_context(self, ctx: click.Context) -> bool:  # noqa: ARG002
-        """Return False, because production's backup scripts must go on after `quiesce init --staging`."""
-        return False
+    def __init__(self, *, guarded_options: Sequence[str] = (), **attributes: Any) -> None:
+        super().__init__(**attributes)
+        self._guarded_options = guarded_options
+
+    def needs_selected_context(self, ctx: click.Context) -> bool:
+        """Return False without those options, because production's backups must go on after `init --staging`."""
+        values = (ctx.params.get(name) for name in self._guarded_options)
+        # A duration of 0 counts as set.
+        return any(value is not None and value is not False for value in values)
 
 
 def _select_context(ctx: click.Context, _param: click.Parameter, value: str | None) -> None:

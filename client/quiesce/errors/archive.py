@@ -159,8 +159,8 @@ class ClassNotInHistory(UnknownClass):
 
 class UserNotInHistory(UnknownUser):
     template = (
-        "There is no user `{user}` in any snapshot or archived change in repository {repository}. Check the name with "
-        "`quiesce users`, or omit the filter to see who made changes."
+        "There is no user `{user}` in the history of database `{database}` in repository {repository}. Check the name, "
+        "or omit the filter to see who made changes."
     )
 
 

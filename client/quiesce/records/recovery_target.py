@@ -35,10 +35,10 @@ class NameOrTime(NamedTuple):
 def parse_target(text: str) -> RecoveryTarget:
     """Parse a recovery target: a time (see `time_parser`), a log position such as `1234.5`, or `end`.
 
-    Any other string is taken for the name of a restore point.
+    A string that can be the name of a restore point is sent as that name, with its time, if any, as the fallback.
 
     Raises:
-        InvalidRequest: the string is empty, or is an invalid time or position.
+        InvalidRequest: the string cannot be a name, and is not a valid time or position either.
     """
     from quiesce.time_parser import is_relative_time, parse_time_ms
 
@@ -54,7 +54,10 @@ def parse_target(text: str) -> RecoveryTarget:
         raise InvalidRequest(detail=f"{error}. You can also specify `{END}` or a log position such as 1234.5") from None
     if not time_ms:
         return RecoveryTarget(name=name)
-    return RecoveryTarget(time_ms=time_ms, relative=is_relative_time(text), preferred_name=name)
+    if name:
+        # The name is the target's kind, so that a coordinator which does not know the fallback cannot misread it.
+        return RecoveryTarget(name=name, fallback_time_ms=time_ms, relative=is_relative_time(text))
+    return RecoveryTarget(time_ms=time_ms, relative=is_relative_time(text))
 
 
 def parse_period_end(text: str) -> NameOrTime:
@@ -65,15 +68,27 @@ def parse_period_end(text: str) -> NameOrTime:
 
 
 def _parse_name_or_time(text: str, parse_time: Callable[[str], int]) -> NameOrTime:
-    from quiesce.time_parser import UnrecognizedTime
-
     name = text if text.isprintable() and not looks_like_target(text) else ""
     try:
         return NameOrTime(name, parse_time(text))
-    except UnrecognizedTime:
+    except ValueError:
         if not name:
             raise
         return NameOrTime(name, 0)
+
+
+def explain_invalid_time(name: str) -> str:
+    """Return why a name that came without a fallback time is not a time, or "" if it does not resemble one."""
+    from quiesce.time_parser import UnrecognizedTime, parse_time_ms
+
+    try:
+        parse_time_ms(name)
+    except UnrecognizedTime:
+        return ""
+    except ValueError as error:
+        return str(error)
+    # The client has sent no time, so the same string is invalid in its own time zone.
+    return f"`{name}` is not a clear time in every time zone, for example at a clock change. Add a UTC offset"
 
 
 def looks_like_target(text: str) -> bool:
@@ -119,7 +134,7 @@ def to_period_fields(since: datetime | str | None, until: datetime | str | None)
     A string is a time, or the name of a restore point or a snapshot. None leaves that end open.
 
     Raises:
-        InvalidRequest: a string is empty or an invalid time, or a datetime has no time zone.
+        InvalidRequest: a string is neither a possible name nor a time, or a datetime has no time zone.
     """
     fields: dict[str, Any] = {}
     for argument, value in (("since", since), ("until", until)):
@@ -130,10 +145,12 @@ def to_period_fields(since: datetime | str | None, until: datetime | str | None)
             raise build_argument_error(argument, "a name or a datetime", value)
         else:
             try:
-                fields[f"{argument}_name"], fields[f"{argument}_ms"] = parse_period_end(value)
+                name, time_ms = parse_period_end(value)
             except ValueError as error:
                 raise InvalidRequest(detail=str(error)) from None
-    return fields
+            fields[f"{argument}_name"] = name
+            fields[f"{argument}_fallback_ms" if name else f"{argument}_ms"] = time_ms
+    return {field: value for field, value in fields.items() if value}
 
 
 def parse_statement_target(text: str) -> RecoveryTarget:

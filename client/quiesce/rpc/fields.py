@@ -13,13 +13,13 @@ from typing import Any, NamedTuple
 # The `_ms` fields that are timestamps. All other `_ms` fields are durations.
 TIMESTAMP_FIELDS = frozenset(
     (
-        "acquired_ms", "at_ms", "authority_expires_ms", "certificate_expires_ms", "clock_ms", "completed_ms",
-        "created_ms", "deadline_ms", "delete_before_ms", "end_ms", "ended_ms", "expires_ms", "first_ms", "last_ms",
-        "last_success_ms", "last_verified_ms", "log_time_ms", "next_ms", "recorded_ms", "since_ms", "sole_base_end_ms",
-        "start_ms", "started_ms", "time_ms", "until_ms", "verified_ms", "written_ms",
-        "checkpoint_log_time_ms", "clock_after_ms", "clock_before_ms", "sas_token_expires_ms", "finished_ms",
-        "store_replaced_ms", "protected_since_ms", "requested_ms", "known_until_ms", "policies_ms",
-        "newer_repository_end_ms",
+        "acquired_ms", "at_ms", "authority_expires_ms", "certificate_expires_ms", "checkpoint_log_time_ms",
+        "clock_after_ms", "clock_before_ms", "clock_ms", "completed_ms", "created_ms", "deadline_ms",
+        "delete_before_ms", "end_ms", "ended_ms", "expires_ms", "fallback_time_ms", "finished_ms", "first_ms",
+        "known_until_ms", "last_ms", "last_success_ms", "last_verified_ms", "log_time_ms", "newer_repository_end_ms",
+        "next_ms", "policies_ms", "protected_since_ms", "recorded_ms", "requested_ms", "sas_token_expires_ms",
+        "since_fallback_ms", "since_ms", "sole_base_end_ms", "start_ms", "started_ms", "store_replaced_ms", "time_ms",
+        "until_fallback_ms", "until_ms", "verified_ms", "written_ms",
     )
 )  # fmt: skip
 # The fields of these messages appear directly in their parent, so that callers write `policy.name`.

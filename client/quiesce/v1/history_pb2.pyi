@@ -130,6 +130,8 @@ class GetHistoryRequest(_message.Message):
     LIMIT_FIELD_NUMBER: _builtins.int
     SINCE_NAME_FIELD_NUMBER: _builtins.int
     UNTIL_NAME_FIELD_NUMBER: _builtins.int
+    SINCE_FALLBACK_MS_FIELD_NUMBER: _builtins.int
+    UNTIL_FALLBACK_MS_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     """A repository name from the coordinator's `repositories` setting, such as `default`. Paths and URLs that are not
     configured there are rejected. If empty, the main repository is used.
@@ -149,11 +151,13 @@ class GetHistoryRequest(_message.Message):
     limit: _builtins.int
     """The maximum number of results, starting with the newest. Defaults to 20, and cannot exceed 10,000."""
     since_name: _builtins.str
-    """Instead of `since_ms`: return only what follows a restore point, or a snapshot that is named by its label or id.
-    If an end has both a name and a time, the time applies only if nothing has the name.
-    """
+    """Instead of `since_ms`: return only what follows a restore point, or a snapshot that is named by its label or id."""
     until_name: _builtins.str
     """Instead of `until_ms`: return only what precedes this restore point or snapshot."""
+    since_fallback_ms: _builtins.int
+    """With `since_name`: a time in Unix milliseconds, which applies if nothing has ever had that name."""
+    until_fallback_ms: _builtins.int
+    """Like `since_fallback_ms`, for `until_name`."""
     @_builtins.property
     def record(self) -> _records_pb2.RecordId:
         """Return the versions of this record instead of statements. Cannot be combined with `class_name` or `min_records`."""
@@ -173,10 +177,12 @@ class GetHistoryRequest(_message.Message):
         limit: _builtins.int = ...,
         since_name: _builtins.str = ...,
         until_name: _builtins.str = ...,
+        since_fallback_ms: _builtins.int = ...,
+        until_fallback_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["record", b"record"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["class_name", b"class_name", "database", b"database", "limit", b"limit", "max_response_bytes", b"max_response_bytes", "min_records", b"min_records", "record", b"record", "repository", b"repository", "since_ms", b"since_ms", "since_name", b"since_name", "until_ms", b"until_ms", "until_name", b"until_name", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["class_name", b"class_name", "database", b"database", "limit", b"limit", "max_response_bytes", b"max_response_bytes", "min_records", b"min_records", "record", b"record", "repository", b"repository", "since_fallback_ms", b"since_fallback_ms", "since_ms", b"since_ms", "since_name", b"since_name", "until_fallback_ms", b"until_fallback_ms", "until_ms", b"until_ms", "until_name", b"until_name", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -273,6 +273,8 @@ class UndoSelection(_message.Message):
     SINCE_NAME_FIELD_NUMBER: _builtins.int
     UNTIL_MS_FIELD_NUMBER: _builtins.int
     UNTIL_NAME_FIELD_NUMBER: _builtins.int
+    SINCE_FALLBACK_MS_FIELD_NUMBER: _builtins.int
+    UNTIL_FALLBACK_MS_FIELD_NUMBER: _builtins.int
     PERIOD_FIELD_NUMBER: _builtins.int
     RESOLVED_FIELD_NUMBER: _builtins.int
     user: _builtins.str
@@ -283,12 +285,16 @@ class UndoSelection(_message.Message):
     """
     since_name: _builtins.str
     """Selects every write after a restore point, or after a snapshot that is named by its label or id. Requires `user`
-    or a database. If an end has both a name and a time, the time applies only if nothing has the name.
+    or a database.
     """
     until_ms: _builtins.int
     """With `since_ms` or `since_name`: only the statements that had begun by this time. Defaults to now."""
     until_name: _builtins.str
     """Instead of `until_ms`: only the statements that had begun before this restore point or snapshot."""
+    since_fallback_ms: _builtins.int
+    """With `since_name`: a time in Unix milliseconds, which applies if nothing has ever had that name."""
+    until_fallback_ms: _builtins.int
+    """Like `since_fallback_ms`, for `until_name`."""
     @_builtins.property
     def statement_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """At most 10,000, in any order."""
@@ -310,12 +316,14 @@ class UndoSelection(_message.Message):
         since_name: _builtins.str = ...,
         until_ms: _builtins.int = ...,
         until_name: _builtins.str = ...,
+        since_fallback_ms: _builtins.int = ...,
+        until_fallback_ms: _builtins.int = ...,
         period: _changes_pb2.StatementPeriod | None = ...,
         resolved: Global___ResolvedUndo | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_user", b"_user", "period", b"period", "resolved", b"resolved", "user", b"user"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_user", b"_user", "period", b"period", "resolved", b"resolved", "since_ms", b"since_ms", "since_name", b"since_name", "statement_ids", b"statement_ids", "until_ms", b"until_ms", "until_name", b"until_name", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_user", b"_user", "period", b"period", "resolved", b"resolved", "since_fallback_ms", b"since_fallback_ms", "since_ms", b"since_ms", "since_name", b"since_name", "statement_ids", b"statement_ids", "until_fallback_ms", b"until_fallback_ms", "until_ms", b"until_ms", "until_name", b"until_name", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__user: _TypeAlias = _typing.Literal["user"]  # noqa: Y015
     _WhichOneofArgType__user: _TypeAlias = _typing.Literal["_user", b"_user"]  # noqa: Y015

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from quiesce.v1 import changes_pb2 as quiesce_dot_v1_dot_changes__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n quiesce/v1/recovery_target.proto\x12\nquiesce.v1\x1a\x18quiesce/v1/changes.proto\"\xc1\x01\n\x0eRecoveryTarget\x12\x11\n\x07time_ms\x18\x01 \x01(\x04H\x00\x12.\n\x08position\x18\x02 \x01(\x0b\x32\x1a.quiesce.v1.ChangePositionH\x00\x12\r\n\x03\x65nd\x18\x03 \x01(\x08H\x00\x12\x1a\n\x10\x62\x65\x66ore_statement\x18\x04 \x01(\x06H\x00\x12\x0e\n\x04name\x18\x06 \x01(\tH\x00\x12\x10\n\x08relative\x18\x05 \x01(\x08\x12\x17\n\x0epreferred_name\x18\xd4\x02 \x01(\tB\x06\n\x04kind\"\xa8\x01\n\x0eResolvedTarget\x12\x13\n\x0bsnapshot_id\x18\x01 \x01(\t\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12,\n\x08position\x18\x03 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x0f\n\x07time_ms\x18\x04 \x01(\x04\x12\x10\n\x08warnings\x18\x05 \x03(\t\x12\x1c\n\x14\x66\x61llback_snapshot_id\x18\x06 \x01(\t\"\x9e\x01\n\nDataOrigin\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x14\n\x0c\x63luster_name\x18\x02 \x01(\t\x12\x12\n\ncluster_id\x18\x03 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x04 \x01(\t\x12,\n\x08position\x18\x05 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x0f\n\x07time_ms\x18\x06 \x01(\x04\"\xa4\x01\n\x0cRestorePoint\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12,\n\x08position\x18\x03 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x0f\n\x07time_ms\x18\x04 \x01(\x04\x12\x0c\n\x04user\x18\x05 \x01(\t\x12\x12\n\nrepository\x18\x06 \x01(\t\x12\x11\n\tretention\x18\x07 \x01(\tBE\n\nquiesce.v1B\x13RecoveryTargetProtoP\x01Z example.com/quiesce/v1;quiescev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n quiesce/v1/recovery_target.proto\x12\nquiesce.v1\x1a\x18quiesce/v1/changes.proto\"\xc3\x01\n\x0eRecoveryTarget\x12\x11\n\x07time_ms\x18\x01 \x01(\x04H\x00\x12.\n\x08position\x18\x02 \x01(\x0b\x32\x1a.quiesce.v1.ChangePositionH\x00\x12\r\n\x03\x65nd\x18\x03 \x01(\x08H\x00\x12\x1a\n\x10\x62\x65\x66ore_statement\x18\x04 \x01(\x06H\x00\x12\x0e\n\x04name\x18\x06 \x01(\tH\x00\x12\x10\n\x08relative\x18\x05 \x01(\x08\x12\x19\n\x10\x66\x61llback_time_ms\x18\xd4\x02 \x01(\x04\x42\x06\n\x04kind\"\xa8\x01\n\x0eResolvedTarget\x12\x13\n\x0bsnapshot_id\x18\x01 \x01(\t\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12,\n\x08position\x18\x03 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x0f\n\x07time_ms\x18\x04 \x01(\x04\x12\x10\n\x08warnings\x18\x05 \x03(\t\x12\x1c\n\x14\x66\x61llback_snapshot_id\x18\x06 \x01(\t\"\x9e\x01\n\nDataOrigin\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x14\n\x0c\x63luster_name\x18\x02 \x01(\t\x12\x12\n\ncluster_id\x18\x03 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x04 \x01(\t\x12,\n\x08position\x18\x05 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x0f\n\x07time_ms\x18\x06 \x01(\x04\"\xa4\x01\n\x0cRestorePoint\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12,\n\x08position\x18\x03 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x0f\n\x07time_ms\x18\x04 \x01(\x04\x12\x0c\n\x04user\x18\x05 \x01(\t\x12\x12\n\nrepository\x18\x06 \x01(\t\x12\x11\n\tretention\x18\x07 \x01(\tBE\n\nquiesce.v1B\x13RecoveryTargetProtoP\x01Z example.com/quiesce/v1;quiescev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,11 +34,11 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\nquiesce.v1B\023RecoveryTargetProtoP\001Z example.com/quiesce/v1;quiescev1'
   _globals['_RECOVERYTARGET']._serialized_start=75
-  _globals['_RECOVERYTARGET']._serialized_end=268
-  _globals['_RESOLVEDTARGET']._serialized_start=271
-  _globals['_RESOLVEDTARGET']._serialized_end=439
-  _globals['_DATAORIGIN']._serialized_start=442
-  _globals['_DATAORIGIN']._serialized_end=600
-  _globals['_RESTOREPOINT']._serialized_start=603
-  _globals['_RESTOREPOINT']._serialized_end=767
+  _globals['_RECOVERYTARGET']._serialized_end=270
+  _globals['_RESOLVEDTARGET']._serialized_start=273
+  _globals['_RESOLVEDTARGET']._serialized_end=441
+  _globals['_DATAORIGIN']._serialized_start=444
+  _globals['_DATAORIGIN']._serialized_end=602
+  _globals['_RESTOREPOINT']._serialized_start=605
+  _globals['_RESTOREPOINT']._serialized_end=769
 # @@protoc_insertion_point(module_scope)

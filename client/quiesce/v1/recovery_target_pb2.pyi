@@ -35,7 +35,7 @@ class RecoveryTarget(_message.Message):
     BEFORE_STATEMENT_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     RELATIVE_FIELD_NUMBER: _builtins.int
-    PREFERRED_NAME_FIELD_NUMBER: _builtins.int
+    FALLBACK_TIME_MS_FIELD_NUMBER: _builtins.int
     time_ms: _builtins.int
     """Unix milliseconds. The state after the last change up to this time."""
     end: _builtins.bool
@@ -48,8 +48,8 @@ class RecoveryTarget(_message.Message):
     """`time_ms` was computed from the current time, as for "10 minutes ago". If a restore with such a target is repeated
     after an interruption, it keeps the recovery point of its first attempt.
     """
-    preferred_name: _builtins.str
-    """With `time_ms`: the user's text, if it is also a valid name. A restore point with this name replaces the time."""
+    fallback_time_ms: _builtins.int
+    """With `name`: a time in Unix milliseconds, which applies if no restore point or label has ever had that name."""
     @_builtins.property
     def position(self) -> _changes_pb2.ChangePosition:
         """The state after the change at this position."""
@@ -63,11 +63,11 @@ class RecoveryTarget(_message.Message):
         before_statement: _builtins.int = ...,
         name: _builtins.str = ...,
         relative: _builtins.bool = ...,
-        preferred_name: _builtins.str = ...,
+        fallback_time_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["before_statement", b"before_statement", "end", b"end", "kind", b"kind", "name", b"name", "position", b"position", "time_ms", b"time_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["before_statement", b"before_statement", "end", b"end", "kind", b"kind", "name", b"name", "position", b"position", "preferred_name", b"preferred_name", "relative", b"relative", "time_ms", b"time_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["before_statement", b"before_statement", "end", b"end", "fallback_time_ms", b"fallback_time_ms", "kind", b"kind", "name", b"name", "position", b"position", "relative", b"relative", "time_ms", b"time_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["time_ms", "position", "end", "before_statement", "name"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015

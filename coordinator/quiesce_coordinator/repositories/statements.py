@@ -29,7 +29,7 @@ from quiesce.limits import ARCHIVE_WAIT_S, RECOVERY_S
 from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.records.schema import Schema
 from quiesce.text import clock_ms, format_duration, format_time
-from quiesce.v1.access_pb2 import RIGHT_SECURITY
+from quiesce.v1.access_pb2 import RIGHT_SECURITY, RIGHT_USERS
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_STANDBY, Change, ChangeLogStatus
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse
 from quiesce.v1.recovery_job_pb2 import ArchiveRange, RecoverRequest
@@ -41,7 +41,8 @@ from quiesce_coordinator.repositories.lineage import LineageChecker
 from quiesce_core.base.cluster_role import build_read_only_error
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
 from quiesce_core.base.waiting import poll_until
-from quiesce_core.recovery.history import CurrentNames, read_history
+from quiesce_core.recovery.history.filter_names import CurrentNames
+from quiesce_core.recovery.history.reader import read_history
 from quiesce_core.recovery.undo_ids import UNDO_LEVEL
 from quiesce_core.recovery.undo_selection import ClusterState, build_coverage_error, locate_archived_name, resolve_undo
 from quiesce_core.repository import Repository
@@ -97,7 +98,7 @@ class StatementSearch:
         """
         target = request.target
         others: dict[str, RepositorySource] = {}
-        continuous = await self.find_archive_repository() if request.target_kind in ("end", "time_ms") else None
+        continuous = await self.find_archive_repository() if request.target_kind == "end" or request.time_ms else None
         if continuous is not None:
             for other in repository.list_others():
                 # If the archiver is stuck, a snapshot in any repository can be newer than the end of its archive.
@@ -121,13 +122,13 @@ class StatementSearch:
             if target is None or not isinstance(error, OutsideRecoveryWindow):
                 raise
             # `time_ms` is 0 if the target is not a time.
-            may_be_archived_soon = target.before_statement or 0 < target.time_ms <= clock_ms() + CLOCK_TOLERANCE_MS
+            may_be_archived_soon = target.before_statement or 0 < request.time_ms <= clock_ms() + CLOCK_TOLERANCE_MS
             if may_be_archived_soon:
                 with contextlib.suppress(ChangeLogOff, NoArchive, ArchiveBehind, ArchiveDiverged):
                     timeline_id = await self._lineage_checker.check_archive(repository)
                     # Once the log's clock has passed the target, no new change can be dated before it.
-                    await self._wait_for_log_time(target.time_ms)
-                    change_log = await self._wait_for_archive(repository, timeline_id, target.time_ms)
+                    await self._wait_for_log_time(request.time_ms)
+                    change_log = await self._wait_for_archive(repository, timeline_id, request.time_ms)
                     return await resolve(live_log=(timeline_id, change_log))
             raise
 
@@ -201,11 +202,14 @@ class StatementSearch:
 
     async def _find_current_names(self, request: GetHistoryRequest) -> CurrentNames:
         """Look up the user and the class of a request's filters, because no backup may contain them yet."""
-        has_user = False
+        caller = CALLER.get()
+        # An administrator of some databases cannot list all users either.
+        hides_users = caller is not None and (RIGHT_USERS not in caller.rights or bool(caller.databases))
+        has_user = caller is not None and caller.name == request.user
         has_class = False
         # The archive can be searched without these answers, for example if the database was dropped.
         with contextlib.suppress(QuiesceError):
-            if request.user:
+            if request.user and not (has_user or hides_users):
                 has_user = any(user.name == request.user for user in await self._client.users.list())
         with contextlib.suppress(QuiesceError):
             if request.class_name:
@@ -213,7 +217,7 @@ class StatementSearch:
                 grant = get_caller_grant(request.database)
                 is_readable = grant is None or schema.definition.id in grant.database_ids
                 has_class = is_readable and bool(schema.get_subclass_names(request.class_name))
-        return CurrentNames(has_user, has_class)
+        return CurrentNames(has_user, has_class, hides_users)
 
     async def resolve_undo(self, repository: RepositoryHandle, request: RecoverRequest) -> None:
         """Find the statements to undo in the archive, and complete `request` in place.
@@ -235,7 +239,7 @@ class StatementSearch:
         try:
             await self._find_finished_statements(repository, request)
         except (ChangeLogOff, NoArchive) as error:
-            if request.undo.since_ms or not request.undo.since_name:
+            if request.undo.since_fallback_ms or not request.undo.since_name:
                 raise
             # Report a misspelt name first, because the remedy repeats the name.
             lineage = await self._lineage_checker.fetch_lineage()

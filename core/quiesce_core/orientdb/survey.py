@@ -37,6 +37,7 @@ from quiesce_core.orientdb.sections import (
     parse_schema,
 )
 from quiesce_core.records.lossless_json import JsonPairs, format_json, parse_json
+from quiesce_core.schema.security import SECURITY_BASE_CLASSES
 
 
 @dataclass(frozen=True, slots=True)
@@ -396,13 +397,17 @@ def select_for_import(survey: ExportSurvey, options: ImportOptions) -> None:
     superclasses of a selected class are always created, but without their records if the options exclude them.
 
     Raises:
-        InvalidRequest: an include filter refers to a class or record cluster that is not in the file.
+        InvalidRequest: a filter refers to a class or record cluster that is not in the file.
     """
     # In a merge, only the database may know the superclasses of the file's classes.
     hierarchy = Schema(Database(classes=[*survey.classes, *survey.record_classes]))
     lineages = (hierarchy.list_class_and_superclasses(definition.name) for definition in survey.classes)
-    _check_names_exist(options.include_classes, (member.name for lineage in lineages for member in lineage), "class")
-    _check_names_exist(options.include_clusters, (record_cluster.name for record_cluster in survey.clusters), "cluster")
+    # Users are told to exclude all security classes, although many files have only some of them, or none.
+    named_classes = {name for name in options.exclude_classes if to_lower_case(name) not in SECURITY_BASE_CLASSES}
+    named_classes.update(options.include_classes or ())
+    named_clusters = {*(options.include_clusters or ()), *options.exclude_clusters}
+    _check_names_exist(named_classes, (member.name for lineage in lineages for member in lineage), "class")
+    _check_names_exist(named_clusters, (record_cluster.name for record_cluster in survey.clusters), "cluster")
     schema = survey.build_schema()
     selected_names = build_class_filter(options).select_classes(hierarchy)
     classes = {definition.name for definition in survey.classes if to_lower_case(definition.name) in selected_names}
@@ -440,9 +445,9 @@ def _exclude_cluster_records(survey: ExportSurvey, schema: Schema, cluster_ids: 
         survey.notes.append(f"{format_amount(excluded_count, 'records')} excluded by the import options")
 
 
-def _check_names_exist(requested: Iterable[str] | None, available: Iterable[str], kind: str) -> None:
+def _check_names_exist(requested: Iterable[str], available: Iterable[str], kind: str) -> None:
     known = {to_lower_case(name) for name in available}
-    missing = sorted(name for name in requested or () if to_lower_case(name) not in known)
+    missing = sorted(name for name in requested if to_lower_case(name) not in known)
     if missing:
         raise InvalidRequest(detail=f"the file contains no {kind} `{', '.join(missing)}`")
 

@@ -13,5 +13,5 @@ An engine can be cancelled or killed at any point. The next attempt then runs th
 engine must tolerate whatever an earlier attempt wrote.
 
 Two more entry points are read-only. `diff.py` compares a snapshot with another snapshot or with the live database,
-and `history.py` lists the statements and record versions in an archive. It shares `periods.py` with the undo.
+and `history/` lists the statements and record versions in an archive. It shares `periods.py` with the undo.
 """

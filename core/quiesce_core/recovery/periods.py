@@ -7,16 +7,23 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import NamedTuple
 
-from quiesce.errors import InvalidRequest, UnknownSnapshot
+from quiesce.errors import InvalidRequest
 from quiesce.v1.changes_pb2 import TimelinePosition
 from quiesce.v1.history_pb2 import GetHistoryRequest
 from quiesce.v1.recovery_job_pb2 import RecoverRequest, UndoSelection
 from quiesce_core.repository.archive.history import ClusterHistory, HistoryPeriod, HistoryPosition
-from quiesce_core.repository.archive.window import get_snapshot_position
-from quiesce_core.repository.snapshots.names import NamedRestorePoint, SnapshotFilter, accept_any_snapshot, resolve_name
+from quiesce_core.repository.archive.window import compute_window, get_snapshot_position
+from quiesce_core.repository.snapshots.names import (
+    NamedRestorePoint,
+    SnapshotFilter,
+    accept_any_snapshot,
+    is_meant_as_name,
+    resolve_name,
+)
 from quiesce_core.snapshot.lineage import Lineage
 
 PeriodRequest = GetHistoryRequest | UndoSelection
+_ENDS = ("since", "until")
 _SINCE_IS_LATER = "`since=` is later than `until=`"
 
 
@@ -31,8 +38,13 @@ class NamedState(NamedTuple):
 
 def check_period(request: PeriodRequest) -> None:
     """Raise InvalidRequest if the ends of a period contradict each other. This does not resolve names."""
-    has_name = request.since_name or request.until_name
-    if not has_name and 0 < request.until_ms < request.since_ms:
+    for end in _ENDS:
+        name = getattr(request, f"{end}_name")
+        if name and getattr(request, f"{end}_ms"):
+            raise InvalidRequest(detail=f"`{end}_ms` and `{end}_name` cannot be used together")
+        if not name and getattr(request, f"{end}_fallback_ms"):
+            raise InvalidRequest(detail=f"`{end}_fallback_ms` requires `{end}_name`")
+    if 0 < request.until_ms < request.since_ms:
         raise InvalidRequest(detail=_SINCE_IS_LATER)
 
 
@@ -55,19 +67,15 @@ def check_undo_scope(request: RecoverRequest) -> None:
 def choose_names_or_times(
     history: ClusterHistory, request: PeriodRequest, is_visible: SnapshotFilter = accept_any_snapshot
 ) -> None:
-    """Where an end of the period has both a name and a time, keep the name if it exists, and otherwise the time."""
-
-    def exists(name: str) -> bool:
-        try:
-            locate_name(history, name, is_visible)
-        except UnknownSnapshot:
-            return False
-        return True
-
-    if request.since_name and request.since_ms:
-        request.ClearField("since_ms" if exists(request.since_name) else "since_name")
-    if request.until_name and request.until_ms:
-        request.ClearField("until_ms" if exists(request.until_name) else "until_name")
+    """Replace each name that nothing has by its fallback time. Raises InvalidRequest like `is_meant_as_name`."""
+    for end in _ENDS:
+        name = getattr(request, f"{end}_name")
+        fallback_ms = getattr(request, f"{end}_fallback_ms")
+        setattr(request, f"{end}_fallback_ms", 0)
+        windows = map(compute_window, [history.repository])
+        if name and not is_meant_as_name(name, fallback_ms, windows, is_visible):
+            setattr(request, f"{end}_name", "")
+            setattr(request, f"{end}_ms", fallback_ms)
 
 
 def resolve_period(request: PeriodRequest, locate: Callable[[str], NamedState]) -> HistoryPeriod:

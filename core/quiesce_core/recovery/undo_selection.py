@@ -32,7 +32,7 @@ from quiesce.v1.recovery_job_pb2 import (
     UndoSelection,
 )
 from quiesce.v1.recovery_target_pb2 import ResolvedTarget
-from quiesce_core.recovery.history import describe_gaps, summarize_statement
+from quiesce_core.recovery.history.reader import describe_gaps, summarize_statement
 from quiesce_core.recovery.periods import (
     NamedState,
     check_undo_scope,

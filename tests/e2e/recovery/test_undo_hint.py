@@ -6,6 +6,7 @@ import re
 import shlex
 import signal
 from collections.abc import Iterator
+from datetime import UTC
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,8 @@ from dev.harness.archiving import find_archiver
 from dev.harness.cli import refused
 from dev.harness.waiting import until
 from quiesce.errors import ConfirmationRequired
+from quiesce.rpc.conversion import to_datetime
+from quiesce.time_parser import parse_time_ms
 from quiesce_core.recovery.undo_ids import UNDO_LEVEL
 from tests.support.e2e.shop import Shop, open_shop
 
@@ -45,7 +48,13 @@ def test_suggested_undo_leads_to_the_recovery_point(shop: Shop) -> None:
 
     shop.insert("c", wait=False)
     assert "marked" in find_suggested_undo(shop, "marked")
-    shop.run(*find_suggested_undo(shop, "--at", time), "--yes")
+    # Both of these can be a name or a time.
+    shop.run("restore-points", "create", "2020-01-01_10-15-30")
+    assert "2020-01-01_10-15-30" in find_suggested_undo(shop, "--at", "2020-01-01_10-15-30")
+    time_like_name = f"{to_datetime(parse_time_ms(time)).astimezone(UTC):%d %b %Y %T.%f} UTC"
+    undo = find_suggested_undo(shop, "--at", time_like_name)
+    assert "--until" in undo
+    shop.run(*undo, "--yes")
     assert shop.read_tags() == "ab"
     shop.run(*find_suggested_undo(shop, "labelled"), "--yes")
     assert shop.read_tags() == "a"

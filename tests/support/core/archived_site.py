@@ -15,7 +15,7 @@ from quiesce.v1.changes_pb2 import StandbySource
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse
 from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce.v1.recovery_job_pb2 import OnConflict, RecoverRequest, RecoveryReport, UndoSelection
-from quiesce_core.recovery.history import read_history
+from quiesce_core.recovery.history.reader import read_history
 from quiesce_core.recovery.undo import undo_statement
 from quiesce_core.recovery.undo_selection import ClusterState, resolve_undo
 from quiesce_core.repository.archive.archive import Archive
@@ -140,8 +140,7 @@ class ArchivedSite(BackedUpDatabase):
         if flush:
             self.flush()
         selection = {
-            name: options.pop(name, None)
-            for name in ("user", "since_ms", "since_name", "until_ms", "until_name", "period")
+            name: options.pop(name) for name in list(options) if name in UndoSelection.DESCRIPTOR.fields_by_name
         }
         undo = UndoSelection(statement_ids=[ids] if isinstance(ids, int) else ids, **selection)
         request = RecoverRequest(undo=undo, **options)

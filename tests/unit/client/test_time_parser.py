@@ -13,6 +13,7 @@ from quiesce import time_parser
 from quiesce.errors import InvalidRequest
 from quiesce.records.recovery_target import looks_like_target, parse_target, to_period_fields
 from quiesce.time_parser import parse_time_ms
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_core.base.paths import parse_repository_address
 from quiesce_core.snapshot.manifest import build_snapshot_id
 
@@ -43,7 +44,8 @@ FORMS = {
     ],
     "2027-01-08 09:15": [
         "2027-01-08_10-15", "2027-01-08 10-15", "2027-01-08T10-15", "2027-01-08-10-15", "2027-01-08_1015",
-        "20270108-1015", "2027-01-08_04-15-0500", "2027-01-08_10:15",
+        "20270108-1015", "2027-01-08_04-15 -0500", "2027-01-08_10:15", "2027-01-08_11-15+0200",
+        "2027-01-08_04-15UTC-5", "20270108T041500-0500", "2027-01-08T04:15-0500", "8 Jan 10.15", "8-Jan-2027-10-15",
     ],
     "2027-01-08 09:05": ["2027-01-08_10-05", "2027-01-08_10-05-00"],
     "2027-01-08 21:15:05": [
@@ -56,7 +58,7 @@ FORMS = {
         "08/Jan/2027:22:15:05 +0100", "2027-01-08_22-15-05", "20270108T211505Z", "@1799442905",
     ],
     "2027-01-08 21:15:05.123": ["2027-01-08T22:15:05,123456789+01:00", "20270108T211505.123Z", "@1799442905.123"],
-    "2027-01-08 15:00": ["2027-01-08T10-05:00", "2027-01-08 4pm", "2027-01-08T16"],
+    "2027-01-08 15:00": ["2027-01-08T10-05:00", "2027-01-08 4pm", "2027-01-08T16", "8 Jan at 16", "8 Jan 04 pm"],
     "2027-01-07 23:00": ["2027-01-08", "2027-01-08 12:00 AM", "Jan 8, 2027", "2027-01-08 CET"],
     "2026-12-31 22:00": ["31 Dec 23:00"],
     "2027-01-09 13:00": ["yesterday 14:00", "Yesterday at 2 PM", "14:00 yesterday", "yesterday 14:00 (18 h ago)"],
@@ -75,7 +77,8 @@ FORMS = {
 
 @pytest.mark.parametrize(("expected", "texts"), FORMS.items(), ids=FORMS)
 def test_forms_of_one_time(expected, texts):
-    assert {text: parse_target(text).time_ms for text in texts} == dict.fromkeys(texts, to_ms(expected))
+    times = {text: parse_target(text).time_ms or parse_target(text).fallback_time_ms for text in texts}
+    assert times == dict.fromkeys(texts, to_ms(expected))
 
 
 REFUSALS = {
@@ -93,19 +96,35 @@ REFUSALS = {
     "skipped that time": ["2026-03-29 02:30", "2026-03-08 02:30 America/New_York"],
     r"repeated that time. Add a UTC offset: \+02:00 or \+01:00": ["2026-10-25 02:30", "2026-10-25_02-30"],
     "minutes or a UTC offset": ["2027-01-08T10-05"],
+    "can be a year or an hour": [
+        "18-Dec-23", "08-Jan-21", "8 Jan 22", "Dec 18, 20", "18 Dec, 23", "18/Dec/23", "8 Jan 22 UTC", "Fri 8 Jan 21",
+        "18-Dec-23 10:15", "18-Dec-23-10-15", "18-Dec-23:10:15", "18-Dec-23 2015", "8 Jan 22-10-15", "18-Dec_23",
+        "8 Jan 22 4pm", "Dec 18 99",
+    ],
+    "can be a UTC offset or a part of a name": [
+        "2027-01-08_10-15-30-1130", "2027-01-08_10-15-30-0123", "2027-01-08-1015-0001", "2027-01-08_04-15-0500",
+        "2027-01-08_10-15-30-01", "2027-01-08 10.15-0100", "2027-01-08_10:15:30-01", "20270108_101530-0100",
+        "2027-01-08T10-15-30-0100", "20270108T101530-0001", "2027-01-08_10-15-30.5-0100", "2027-01-08T10-1130",
+    ],
     "minutes or months": ["3M ago"],
     "AM and PM": ["13:00 PM", "0:15 am"],
     "between 00:00:00 and 23:59:59": ["25:00", "2027-01-08 10:60"],
     "between the years": ["1969-12-31 10:00", "100 years ago", "99999999999999 weeks ago", "@0"],
     "is not a time": ["", "@1700000000000", "5 ago", "1.5 months ago", "2h", "2027-01-08+01:00", "10:15 or so"],
-}
+}  # fmt: skip
 
 
 @pytest.mark.parametrize(("reason", "texts"), REFUSALS.items(), ids=REFUSALS)
 def test_ambiguous_and_impossible_times_are_refused_with_the_reason(reason, texts):
     for text in texts:
-        with pytest.raises(InvalidRequest, match=reason):
-            parse_target(text)
+        with pytest.raises(ValueError, match=reason):
+            parse_time_ms(text)
+        if text and not looks_like_target(text):
+            assert parse_target(text) == RecoveryTarget(name=text)
+            assert to_period_fields(text, None) == {"since_name": text}
+        else:
+            with pytest.raises(InvalidRequest, match=reason):
+                parse_target(text)
 
 
 def test_abbreviation_of_the_users_own_zone_is_not_ambiguous():
@@ -128,7 +147,7 @@ def test_every_printed_time_is_parsed_back(unix_ms, zone_name):
     for text in (formats.format_time(unix_ms, zone), snapshot_id.partition("-")[0]):
         assert parse_target(text).time_ms == unix_ms // 1000 * 1000
     # The snapshot itself is newer than the second in its id.
-    assert to_period_fields(snapshot_id, None) == {"since_name": snapshot_id, "since_ms": 0, "until_ms": 0}
+    assert to_period_fields(snapshot_id, None) == {"since_name": snapshot_id}
 
 
 def test_printed_times_of_day_and_ages_are_parsed_back():
@@ -143,18 +162,18 @@ def test_printed_times_of_day_and_ages_are_parsed_back():
      "2027-01-08_10-15-30-01", "2027-01-08 backup", "in progress", "v1.4.2"],
 )  # fmt: skip
 def test_name_is_not_taken_for_a_time(name):
-    assert parse_target(name).name == name
+    assert parse_target(name) == RecoveryTarget(name=name)
 
 
 @pytest.mark.parametrize("text", ["2027-01-08_10-15-30", "Fri Jan  8 10:15:30 CET 2027"])
 def test_time_that_was_a_valid_name_in_0_7_0_still_is_one(text):
     time_ms = to_ms("2027-01-08 09:15:30")
     assert not looks_like_target(text)
-    assert (parse_target(text).time_ms, parse_target(text).preferred_name) == (time_ms, text)
+    # A coordinator of 0.7.0 does not know the fallback, so it must see the name.
+    assert parse_target(text) == RecoveryTarget(name=text, fallback_time_ms=time_ms)
     assert to_period_fields(text, "2h") == {
         "since_name": text,
-        "since_ms": time_ms,
-        "until_name": "",
+        "since_fallback_ms": time_ms,
         "until_ms": NOW_MS - 2 * formats.HOUR_MS,
     }
 

@@ -28,7 +28,7 @@ from quiesce_cli.terminal.formatting import RepositoryWaitPrinter
 from quiesce_cli.terminal.output import pass_output
 from quiesce_cli.terminal.source.files import open_user_file
 from quiesce_cli.terminal.source.point import OpenedPoint, Source
-from quiesce_core.recovery.history import open_only_history, read_history
+from quiesce_core.recovery.history.reader import open_only_history, read_history
 from quiesce_core.repository import RecoveryPoint, open_repository, removal
 from quiesce_core.repository.maintenance.garbage import GRACE_MS, collect_garbage
 from quiesce_core.repository.maintenance.summary import (

@@ -122,7 +122,9 @@ class RecoveryProcesses:
         point = chosen.point
         if point is not None:
             request.point.CopyFrom(point)
-            if not request.HasField("at"):
+            if chosen.target is not None:
+                request.at.CopyFrom(chosen.target)
+            else:
                 # The name is a restore point. Keep it, because `snapshot_id` becomes the id of its base snapshot.
                 request.at.name = snapshot_id
 

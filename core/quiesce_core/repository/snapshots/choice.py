@@ -51,6 +51,7 @@ from quiesce_core.repository.snapshots.names import (
     accept_any_snapshot,
     find_latest,
     find_snapshot_id,
+    is_meant_as_name,
     read_cluster_manifest,
     resolve_name,
 )
@@ -94,6 +95,11 @@ class PointRequest:
         """The field that is set in `target`, or None."""
         return None if self.target is None else self.target.WhichOneof("kind")
 
+    @property
+    def time_ms(self) -> int:
+        """The time that the target means, or may mean instead of its name. 0 if there is none."""
+        return 0 if self.target is None else self.target.time_ms or self.target.fallback_time_ms
+
 
 @dataclass(frozen=True, slots=True)
 class ChosenPoint:
@@ -104,6 +110,8 @@ class ChosenPoint:
     snapshot: Manifest
     # None if the request means the snapshot alone.
     point: ResolvedTarget | None
+    # The request's target. If that had both a name and a time, this has only the one that was used.
+    target: RecoveryTarget | None = None
     # Another repository with data that this one lacks. Not set if the request names an exact point and no repository.
     newer_copy: NewerCopy | None = None
     # Whether the request could also mean `newer_copy`, because neither its repository nor its policy rules that out.
@@ -128,13 +136,14 @@ def choose_point(repositories: Mapping[str, RepositorySource], request: PointReq
         name, failure = next(iter(failures.items()))
         raise _build_choice_error(name, failure, [copy for copy in copies if copy.window.manifests])
 
+    request = _choose_name_or_time(copies, request)
     candidates = _select_policy_copies(copies[:1] if required_name else copies, request.policy)
     try:
         copy, chosen = _choose_among(candidates, request)
     except (OutsideRecoveryWindow, UnknownSnapshot) as error:
         raise _add_alternatives(error, request, candidates, copies) from None
 
-    chosen = replace(chosen, unusable_names=tuple(failures))
+    chosen = replace(chosen, target=request.target, unusable_names=tuple(failures))
     is_exact = chosen.point is not None and request.target_kind != "end"
     if len(copies) == 1 or (is_exact and len(candidates) == len(copies)):
         return chosen
@@ -148,6 +157,16 @@ def choose_point(repositories: Mapping[str, RepositorySource], request: PointReq
 def choose_point_in(repository: Repository, request: PointRequest) -> ChosenPoint:
     """Call `choose_point` with a single repository."""
     return choose_point({repository.location: repository}, request)
+
+
+def _choose_name_or_time(copies: Sequence[RepositoryCopy], request: PointRequest) -> PointRequest:
+    """Decide once for all repositories, or one that lacks the name would answer with the time."""
+    if request.target is None or not request.target.name:
+        return request
+    name = request.target.name
+    if is_meant_as_name(name, request.time_ms, (copy.window for copy in copies), request.is_visible):
+        return replace(request, target=RecoveryTarget(name=name))
+    return replace(request, target=RecoveryTarget(time_ms=request.time_ms))
 
 
 def _select_policy_copies(copies: Sequence[RepositoryCopy], policy: str) -> Sequence[RepositoryCopy]:

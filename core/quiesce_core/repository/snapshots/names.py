@@ -4,7 +4,7 @@
 ambiguous, so a command resolves a name once, and uses the result for its confirmation, its job and every retry.
 """
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 
 from quiesce.errors import (
@@ -20,7 +20,7 @@ from quiesce.errors import (
 )
 from quiesce.limits import LABEL_CHARACTERS
 from quiesce.records.changes import ChangePosition
-from quiesce.records.recovery_target import END, looks_like_target
+from quiesce.records.recovery_target import END, explain_invalid_time, looks_like_target
 from quiesce.text import format_time
 from quiesce.v1.recovery_target_pb2 import RestorePoint
 from quiesce_core.repository.archive.archive import list_archived_timelines
@@ -173,6 +173,35 @@ def find_restore_point(
     if len(matches) > 1:
         raise AmbiguousRestorePoint(name=name, matches="; ".join(map(_describe_restore_point, matches)))
     return matches[0]
+
+
+def is_meant_as_name(
+    name: str, fallback_time_ms: int, windows: Iterable[RecoveryWindow], is_visible: SnapshotFilter
+) -> bool:
+    """Return whether a name applies rather than its fallback time. `windows` is read only if it resembles a time.
+
+    Every use of the name counts, also a former one or one in another cluster, because the user may mean it. The lookup
+    of the name then explains why it cannot be used.
+
+    Raises:
+        InvalidRequest: nothing has the name, and it is an ambiguous or impossible time.
+    """
+    problem = "" if fallback_time_ms else explain_invalid_time(name)
+    if not (fallback_time_ms or problem) or any(_is_name_used(window, name, is_visible) for window in windows):
+        return True
+    if problem:
+        raise InvalidRequest(detail=f"{problem}. There is also no restore point or snapshot with this name")
+    return False
+
+
+def _is_name_used(window: RecoveryWindow, name: str, is_visible: SnapshotFilter) -> bool:
+    timelines = [timeline for timeline in window.timelines.values() if timeline.snapshots]
+    if any(point.name == name for timeline in timelines for point in timeline.list_archived_points()):
+        return True
+    if any(manifest.snapshot_id == name for manifest in window.manifests):
+        return True
+    uses = list_name_uses(window.repository, name, window.manifests)
+    return any(use.snapshot is None or is_visible(use.snapshot) for use in uses)
 
 
 def _describe_restore_point(named: NamedRestorePoint) -> str:

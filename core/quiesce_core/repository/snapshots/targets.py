@@ -9,7 +9,7 @@ of them are searched. An ambiguous target is an error, never a guess. Commands c
 
 import time
 from collections.abc import Callable, Sequence
-from contextlib import closing, suppress
+from contextlib import closing
 from typing import NamedTuple
 
 from quiesce.durations import SLOW_POLL_S
@@ -20,7 +20,6 @@ from quiesce.errors import (
     OutsideRecoveryWindow,
     QuiesceError,
     UnknownSnapshot,
-    UnknownTarget,
 )
 from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.records.recovery_target import format_target
@@ -115,10 +114,6 @@ def resolve_target(
         lineage = None
     if kind == "name":
         return _resolve_named_target(repository, target, snapshot_id, source_cluster, lineage, database)
-    if target.preferred_name:
-        with suppress(UnknownTarget):
-            named_target = RecoveryTarget(name=target.preferred_name)
-            return _resolve_named_target(repository, named_target, snapshot_id, source_cluster, lineage, database)
 
     # Step 1: decide which timelines to search.
     if snapshot_id == LATEST:

@@ -7,7 +7,7 @@ import pytest
 from quiesce.errors import SecurityClassClosed, UndoConflict
 from quiesce.records import RID
 from quiesce.v1.history_pb2 import GetHistoryRequest
-from quiesce_core.recovery.history import read_history
+from quiesce_core.recovery.history.reader import read_history
 from tests.support.cluster.database import NAME
 from tests.support.core.archived_site import ArchivedSite
 from tests.support.core.security_classes import list_extra_statements

@@ -21,7 +21,7 @@ from quiesce.v1.recovery_job_pb2 import RecoverRequest
 from quiesce.v1.snapshot_records_pb2 import OpenSnapshotDatabaseRequest
 from quiesce_cli.terminal.commands.backups.recover import describe_plan, describe_result
 from quiesce_core.recovery.hidden import settle_attempts
-from quiesce_core.recovery.history import read_history
+from quiesce_core.recovery.history.reader import read_history
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.schema.grants import GRANT_LEVEL, limit_ids
 from quiesce_core.schema.system import SYSTEM

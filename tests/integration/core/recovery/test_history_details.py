@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from quiesce_core.recovery.history import summarize_statement
+from quiesce_core.recovery.history.reader import summarize_statement
 from quiesce_core.repository.archive.search import ArchivedStatement
 from quiesce_node.state import change_log
 from tests.support.core.archived_site import ArchivedSite

@@ -19,9 +19,11 @@ from quiesce.records.recovery_target import parse_target, to_period_fields
 from quiesce.text import DAY_MS
 from quiesce.v1.changes_pb2 import StatementPeriod, TimelinePosition
 from quiesce.v1.history_pb2 import GetHistoryRequest
-from quiesce_core.recovery.history import CurrentNames, read_history
+from quiesce_core.recovery.history.filter_names import CurrentNames
+from quiesce_core.recovery.history.reader import read_history
 from quiesce_core.repository.archive.history import ChangeRange, clip_ranges
-from quiesce_core.repository.snapshots.targets import resolve_target
+from quiesce_core.repository.name_uses import NameUse, record_name_uses
+from quiesce_core.repository.snapshots.choice import PointRequest, choose_point_in
 from tests.support.core.archived_site import ArchivedSite, read_ages, site
 from tests.support.core.site import ADA, BOB, NAME
 
@@ -134,17 +136,29 @@ def test_string_that_can_be_both_is_the_name_if_it_exists_and_otherwise_the_time
     later = set_age(site, 2)
     assert list_ids(site, **to_period_fields("2020-01-01_10-15-30", None)) == [later]
     assert list_ids(site, **to_period_fields("2020-01-01_10-15-31", None))[:2] == [later, earlier]
-    assert list_ids(site, until_name="today 10:15", until_ms=earlier_ms)[0] == earlier
+    assert list_ids(site, until_name="today 10:15", until_fallback_ms=earlier_ms)[0] == earlier
 
-    site.undo([], since_name="2020-01-01_10-15-30", since_ms=earlier_ms, database=NAME, dry_run=True)
+    site.undo([], since_name="2020-01-01_10-15-30", since_fallback_ms=earlier_ms, database=NAME, dry_run=True)
     assert site.last_request.undo.resolved.ids == [later]
     with pytest.raises(InvalidRequest, match="requires `user=` if it is a time"):
-        site.undo([], since_name="today 10:15", since_ms=earlier_ms, database=NAME)
+        site.undo([], since_name="today 10:15", since_fallback_ms=earlier_ms, database=NAME)
 
-    point = resolve_target(site.repository, parse_target("2020-01-01_10-15-30"))
+    point = choose_point_in(site.repository, PointRequest(target=parse_target("2020-01-01_10-15-30"))).point
     assert point.position == site.history().restore_points[0].position
     with pytest.raises(OutsideRecoveryWindow):
-        resolve_target(site.repository, parse_target("2020-01-01_10-15-31"))
+        choose_point_in(site.repository, PointRequest(target=parse_target("2020-01-01_10-15-31")))
+
+    with pytest.raises(InvalidRequest, match="February 2027 has 28 days"):
+        site.history(**to_period_fields(None, "2027-02-31"))
+    site.create_restore_point("2027-02-31")
+    assert list_ids(site, **to_period_fields("2020-01-01_10-15-30", "2027-02-31")) == [later]
+
+    record_name_uses(site.repository, "2020-01-01_10-15-32", [NameUse("2020-01-01_10-15-32", "deleted")])
+    with pytest.raises(UnknownSnapshot, match="which stood for"):
+        site.history(**to_period_fields("2020-01-01_10-15-32", None))
+    for fields in ({"until_fallback_ms": 1}, {"since_name": "2027-02-31", "since_ms": 1}):
+        with pytest.raises(InvalidRequest, match="_name`"):
+            site.history(**fields)
 
 
 def test_filter_for_a_user_or_class_that_never_existed_is_an_error(site):

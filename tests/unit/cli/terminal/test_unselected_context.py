@@ -79,6 +79,10 @@ def test_backups_stay_with_production_and_changes_need_a_context(init, added, re
 
     assert reach("backup") == reach("nodes level") == reach("undo", "--dry-run") == "127.0.0.1"
     assert reach("databases drop", "orders") is reach("nodes level", "--hold") is None
+    assert reach("snapshots prune") == reach("snapshots prune", "--grace=1h", "--dry-run") == "127.0.0.1"
+    assert reach("backup", "--replaces-original") is reach("backup", "--create-repository") is None
+    assert reach("snapshots prune", "--grace=1h") is reach("snapshots prune", "--grace=0s") is None
+    assert reach("backup", "--replaces-original", "--context", added) == "127.0.0.9"
     assert run(["restore", "latest"]) == ContextRequired.exit_code
     assert f"`--context {added}` or `--context shop`" in capsys.readouterr().err
     assert reach("databases drop", "orders", "--context", added) == "127.0.0.9"

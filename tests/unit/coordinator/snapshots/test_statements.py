@@ -2,6 +2,7 @@
 
 import contextlib
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
@@ -18,14 +19,17 @@ from quiesce.errors import (
     StatementUnfinished,
     UnknownSnapshot,
     UnknownStatement,
+    UserNotInHistory,
 )
 from quiesce.records import create
 from quiesce.records.changes import ChangePosition
 from quiesce.sql.writes import changes as sql_changes
+from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_READER
+from quiesce.v1.databases_pb2 import SchemaChange
 from quiesce.v1.history_pb2 import GetHistoryRequest
 from quiesce.v1.recovery_job_pb2 import RecoverRequest
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
-from quiesce.v1.users_pb2 import DatabaseGrant
+from quiesce.v1.users_pb2 import DatabaseGrant, User
 from quiesce_coordinator.repositories.archiver_link import ArchiverLink
 from quiesce_coordinator.repositories.statements import StatementSearch
 from quiesce_core.repository import Repository
@@ -155,6 +159,32 @@ async def test_history_does_not_reveal_a_label_that_the_caller_cannot_see(world:
     assert (await world.search.read_history(world, request, lambda _: True)).statements
     with pytest.raises(UnknownSnapshot):
         await world.search.read_history(world, request, lambda manifest: not manifest.label)
+
+
+async def test_history_does_not_reveal_users_to_a_caller_who_may_not_list_them(world, monkeypatch):
+    site = world.site
+    site.user = "writer"
+    site.run("INSERT INTO Note SET n = 1")
+    site.user = "elsewhere"
+    await site.cluster.async_client.raw.create_database("other")
+    await site.cluster.async_client.raw.alter_schema("other", [SchemaChange(create_class={"name": "Other"})])
+    site.flush()
+    monkeypatch.setattr(site.cluster.async_client.users, "list", AsyncMock(return_value=[User(name="idle")]))
+
+    async def list_known_users(caller):
+        known = []
+        with CALLER.set(caller):
+            for user in ("writer", "elsewhere", "idle", "me", "nobody"):
+                with contextlib.suppress(UserNotInHistory):
+                    request = GetHistoryRequest(database=NAME, user=user, since_ms=site.time_ms + 10**6)
+                    await world.search.read_history(world, request, lambda _: True)
+                    known.append(user)
+        return known
+
+    admin = Caller.from_user(User(name="me", roles=[ROLE_ADMIN]))
+    assert await list_known_users(admin) == ["writer", "elsewhere", "idle", "me"]
+    assert await list_known_users(Caller.from_user(User(name="me", roles=[ROLE_READER]))) == ["writer", "me"]
+    assert await list_known_users(replace(admin, databases=frozenset({NAME}))) == ["writer", "me"]
 
 
 async def test_an_archive_that_is_behind_or_off_is_reported(world: DelayedArchive) -> None:

@@ -296,6 +296,16 @@ async def test_definitions_can_be_imported_without_records(tmp_path: Path) -> No
 async def test_unknown_filter_name_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(InvalidRequest, match="no class `Zebra`"):
         await import_with_options(tmp_path, include_classes=frozenset({"Zebra"}))
+    for names in (frozenset({"B", "Zebra"}), ExactNames({"Zebra"})):
+        with pytest.raises(InvalidRequest, match="no class `Zebra`"):
+            await import_with_options(tmp_path, exclude_classes=names)
+    with pytest.raises(InvalidRequest, match="no cluster `zebra`"):
+        await import_with_options(tmp_path, exclude_clusters=frozenset({"zebra"}))
+
+
+async def test_security_classes_can_be_excluded_from_any_file(tmp_path):
+    found = await import_with_options(tmp_path, exclude_classes=frozenset({"OUser", "ORole", "OSecurityPolicy"}))
+    assert found == await import_with_options(tmp_path)
 
 
 CLUSTERS = '"clusters":[{"name":"internal","id":0},{"name":"index","id":1},{"name":"a","id":14},{"name":"b","id":15}]'

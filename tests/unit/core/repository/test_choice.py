@@ -83,6 +83,14 @@ def test_each_request_finds_its_repository_after_a_policy_has_moved(moved: Repos
         choose(moved, "shop-1", END)
 
 
+def test_label_in_one_repository_is_not_a_time_in_another(moved):
+    with pytest.raises(errors.UnknownTarget):
+        choose(moved, target=RecoveryTarget(name="old", fallback_time_ms=START_MS + 30_000))
+    assert choose(moved, target=RecoveryTarget(name="other", fallback_time_ms=START_MS + 30_000))[2] == 30
+    with pytest.raises(errors.OutsideRecoveryWindow, match="just before it is shop-1"):
+        choose(moved, target=RecoveryTarget(name="other", fallback_time_ms=START_MS + 15_000))
+
+
 @pytest.mark.parametrize(
     ("first_end", "second_end", "expected"), [(5, 8, "offsite"), (8, 5, "default"), (8, 8, "default")]
 )

@@ -8,11 +8,19 @@ import msgspec
 import pytest
 
 from dev.harness.archives import START_MS, make_change, publish_empty_snapshot
-from quiesce.errors import AmbiguousLabel, AmbiguousRestorePoint, OutsideRecoveryWindow, SeveralClusters, UnknownTarget
+from quiesce.errors import (
+    AmbiguousLabel,
+    AmbiguousRestorePoint,
+    InvalidRequest,
+    OutsideRecoveryWindow,
+    SeveralClusters,
+    UnknownTarget,
+)
 from quiesce.records.changes import ChangePosition
 from quiesce.records.recovery_target import parse_target
 from quiesce.text import DAY_MS, clock_ms
 from quiesce.v1.policies_pb2 import PolicySpec
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_coordinator.upkeep.pruner import SnapshotOwner, prune_change_files
 from quiesce_core.repository import Repository, name_uses, open_repository
 from quiesce_core.repository.archive import archive_format
@@ -149,6 +157,38 @@ def test_names_outlive_an_orphaned_archive(repository: Repository) -> None:
     write_points(repository, "a", {13: "last"})
     assert prune_change_files(repository, SnapshotOwner("a", PolicySpec()), START_MS + 8 * DAY_MS)
     assert [use.cluster_id for use in name_uses.list_name_uses(repository, "last")] == ["a"]
+
+
+@pytest.mark.parametrize("name", ["2027-01-08_10-15-1234", "2026-12-18 PROD", "2027_13_01", "2027-02-31", "18-Dec-23"])
+def test_invalid_time_is_a_valid_name(repository, name):
+    publish_empty_snapshot(repository, "a", 1)
+    with pytest.raises(InvalidRequest, match=f"`{name}` .*, because .* no restore point"):
+        find(repository, name)
+    write_points(repository, "a", {5: name})
+    assert find(repository, name) == ("a-1", 5)
+
+
+def test_time_applies_only_if_nothing_has_ever_had_the_name(repository):
+    def choose(name, **fields):
+        target = RecoveryTarget(name=name, fallback_time_ms=START_MS + 7_000)
+        chosen = choose_point_in(repository, PointRequest(target=target, **fields))
+        return chosen.point.position.index, chosen.target
+
+    publish_empty_snapshot(repository, "a", 1)
+    write_points(repository, "a", {5: "point"})
+    publish_empty_snapshot(repository, "a", 2, label="label")
+    publish_empty_snapshot(repository, "a", 3, label="deleted")
+    name_uses.record_name_uses(
+        repository, "deleted", [name_uses.NameUse.from_manifest(repository.read_manifest("a-3"))]
+    )
+    repository.objects.delete(storage.format_manifest_name("a-3"))
+
+    at_time = (7, RecoveryTarget(time_ms=START_MS + 7_000))
+    assert choose("point") == (5, RecoveryTarget(name="point"))
+    assert choose("unused") == choose("label", is_visible=lambda manifest: not manifest.label) == at_time
+    for name in ("label", "deleted"):
+        with pytest.raises(UnknownTarget, match="specify it as the snapshot"):
+            choose(name)
 
 
 def test_name_is_searched_in_one_history(repository: Repository) -> None:

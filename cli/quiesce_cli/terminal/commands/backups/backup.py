@@ -99,7 +99,7 @@ class _BackupCommand(ProtectingCommand):
         raise click.UsageError(f"Unexpected argument `{extra_args[0]}`. {hint}", ctx)
 
 
-@click.command(name="backup", cls=_BackupCommand)
+@click.command(name="backup", cls=_BackupCommand, guarded_options=("replaces_original", "create_repository"))
 @click.option(
     "--policy",
     metavar="NAME",

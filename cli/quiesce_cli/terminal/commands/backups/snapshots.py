@@ -530,7 +530,7 @@ def _format_other_snapshots(others: OtherSnapshots) -> str:
     )
 
 
-@snapshots_group.command("prune", cls=ProtectingCommand)
+@snapshots_group.command("prune", cls=ProtectingCommand, guarded_options=("grace",))
 @click.option(
     "--grace",
     type=RETENTION_PERIOD,
