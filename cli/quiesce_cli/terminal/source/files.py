@@ -44,7 +44,7 @@ def is_snapshot_file(argument: str, *, has_repository: bool = True) -> bool:
         return False
     if not argument:
         return False
-    if not (is_snapshot_id(argument) or is_valid_name(argument)):
+    if not (argument == LATEST or is_snapshot_id(argument) or is_valid_name(argument)):
         return True
     is_file = os.path.isfile(argument)  # noqa: PTH113 - `Path.is_file` fails for a label that is too long for a file
     if is_file and has_repository:

@@ -99,6 +99,8 @@ def test_local_file_does_not_shadow_a_snapshot(capsys: Capture) -> None:
     names = ("latest", "20261123T104502Z-3fa9c1", "3fa9c1", "backup", "before v1.2")
     assert not any(map(snapshot_files.is_snapshot_file, names))
     for name in names:
+        code, lines = run_json(capsys, "restore", name, "--data", "data")
+        assert (code, "--data requires either --repository" in str(lines)) == (2, True), name
         Path(name).touch()
     assert not any(map(snapshot_files.is_snapshot_file, names[:2]))
     for name in names[2:]:
