@@ -11,8 +11,8 @@ import click
 from quiesce.client import Client, Coordinator
 from quiesce.durations import POLL_S
 from quiesce.errors import RestoreNodeUnreachable, Unavailable, UntrustedCertificate
-from quiesce_cli.terminal.options import find_credentials, get_timeout_s
 from quiesce_cli.terminal.output import Output
+from quiesce_cli.terminal.target import find_credentials, get_timeout_s
 from quiesce_core.base.store_timeouts import get_store_timeouts
 
 # Longer, because the coordinator records each refused restore in the audit log.

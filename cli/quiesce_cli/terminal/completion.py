@@ -14,7 +14,7 @@ from click.shell_completion import CompletionItem
 from quiesce.client import AsyncClient, AsyncCoordinator
 from quiesce.errors import QuiesceError
 from quiesce.rpc.conversion import to_protos
-from quiesce_cli.terminal.options import find_credentials, resolve_addresses
+from quiesce_cli.terminal.target import find_credentials, resolve_addresses
 
 _TIMEOUT_S = 0.5
 

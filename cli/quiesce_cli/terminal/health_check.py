@@ -8,7 +8,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from quiesce.errors import QuiesceError
 from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.rpc.connect_errors import explain_connect_error
-from quiesce_cli.terminal.options import find_credentials
+from quiesce_cli.terminal.target import find_credentials
 
 SERVING = health_pb2.HealthCheckResponse.SERVING
 

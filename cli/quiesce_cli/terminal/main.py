@@ -8,21 +8,13 @@ from collections.abc import Sequence
 from typing import Any
 
 import click
-from click.shell_completion import CompletionItem, add_completion_class
+from click.shell_completion import CompletionItem
 
 from quiesce_cli.option_names import format_choices
-from quiesce_cli.terminal.commands.completion import COMPLETION_CLASSES
 from quiesce_cli.terminal.encodings import TEXT
-from quiesce_cli.terminal.options import (
-    AddressOption,
-    RunbookGroup,
-    ServerCommand,
-    build_context_option,
-    build_help_all_option,
-    build_output_option,
-    build_timeout_option,
-)
+from quiesce_cli.terminal.options import RunbookGroup, build_help_all_option, build_output_option
 from quiesce_cli.terminal.output import EXIT_INTERRUPTED, Output
+from quiesce_cli.terminal.target import AddressOption, ServerCommand, build_context_option, build_timeout_option
 from quiesce_core.base import event_log
 from quiesce_core.base.advanced_option import HELP_ALL_KEY, AdvancedOption
 from quiesce_core.base.imports import freeze_imports
@@ -248,8 +240,9 @@ def run(arguments: Sequence[str] | None = None) -> int:
     words = sys.argv[1:] if arguments is None else arguments
     output = Output()
     _install_event_printer(output)
-    for shell in COMPLETION_CLASSES:
-        add_completion_class(shell)
+    if "_QUIESCE_COMPLETE" in os.environ:
+        # The user has pressed Tab. This module replaces click's classes for some shells.
+        importlib.import_module("quiesce_cli.terminal.commands.completion")
 
     try:
         outcome = cli.main(arguments, prog_name="quiesce", obj=output, standalone_mode=False)

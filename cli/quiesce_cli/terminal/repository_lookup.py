@@ -1,4 +1,4 @@
-"""Asks the coordinators what a repository name refers to. `options.resolve_repository` uses the answer."""
+"""Asks the coordinators what a repository name refers to. `repository_options.py` uses the answer."""
 
 import asyncio
 from contextlib import suppress

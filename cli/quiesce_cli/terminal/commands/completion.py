@@ -5,7 +5,7 @@ are in `quiesce_cli.terminal.completion`, because they need the client, which is
 """
 
 import click
-from click.shell_completion import BashComplete, FishComplete, get_completion_class
+from click.shell_completion import BashComplete, FishComplete, add_completion_class, get_completion_class
 
 from quiesce_cli.terminal.output import Output, pass_output
 
@@ -29,6 +29,7 @@ def print_completion_script(output: Output, shell: str) -> None:
     output.print_result({"shell": shell, "script": script}, script)
 
 
+@add_completion_class
 class WordJoiningBashComplete(BashComplete):
     """Rejoins the arguments that Bash splits at `:` and `=` before it requests completions."""
 
@@ -47,11 +48,8 @@ class WordJoiningBashComplete(BashComplete):
         return joined[:-1], joined[-1]
 
 
+@add_completion_class
 class FullDescriptionFishComplete(FishComplete):
     """Shows full descriptions, which click's own script truncates at the first comma."""
 
     source_template = FishComplete.source_template.replace('string split ","', 'string split --max 1 ","')
-
-
-# They replace click's classes for these shells.
-COMPLETION_CLASSES = (WordJoiningBashComplete, FullDescriptionFishComplete)

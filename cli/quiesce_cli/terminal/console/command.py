@@ -10,10 +10,11 @@ import click
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_cli.terminal.completion import complete_databases, complete_snapshots
 from quiesce_cli.terminal.encodings import NAME_OR_FILE
-from quiesce_cli.terminal.options import add_yes_option, cluster_option, find_credentials, get_long_timeout_s
+from quiesce_cli.terminal.options import add_yes_option
 from quiesce_cli.terminal.output import Output, pass_output
 from quiesce_cli.terminal.source.options import add_point_options, add_source_options
 from quiesce_cli.terminal.source.point import Source, print_origin
+from quiesce_cli.terminal.target import cluster_option, find_credentials, get_long_timeout_s
 from quiesce_core.base.imports import freeze_imports
 
 

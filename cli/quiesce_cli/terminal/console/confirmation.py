@@ -26,7 +26,7 @@ from quiesce.sql.syntax import (
 from quiesce.text import escape_to_single_line, format_amount
 from quiesce_cli.terminal.commands.data.databases import describe_database_loss
 from quiesce_cli.terminal.console.session import ConsoleSession
-from quiesce_cli.terminal.options import find_credentials, get_long_timeout_s
+from quiesce_cli.terminal.target import find_credentials, get_long_timeout_s
 
 
 def is_destructive(statement: Statement) -> bool:

@@ -90,10 +90,10 @@ from quiesce_cli.terminal.console import display
 from quiesce_cli.terminal.console.confirmation import describe_script_loss, describe_statement_loss, is_destructive
 from quiesce_cli.terminal.console.display import format_record, format_record_json, format_result_table, row_to_json
 from quiesce_cli.terminal.console.session import ConsoleSession, SnapshotSession
-from quiesce_cli.terminal.options import check_cluster_is_meant, find_credentials, get_long_timeout_s
 from quiesce_cli.terminal.output import Output
 from quiesce_cli.terminal.source.files import open_user_file
 from quiesce_cli.terminal.source.point import Source
+from quiesce_cli.terminal.target import check_cluster_is_meant, find_credentials, get_long_timeout_s
 
 # Maximum number of rows in one table. A longer result is split into several tables.
 _MAX_TABLE_ROWS = 1_000

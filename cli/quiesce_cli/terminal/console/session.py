@@ -17,8 +17,8 @@ from quiesce.sql.parsing.parser import Statement
 from quiesce.sql.point_queries import PointScriptSession, PointView, check_read_only
 from quiesce.sql.rows import RecordRow, SqlRow
 from quiesce.sql.scripts import ScriptSession
-from quiesce_cli.terminal.options import find_credentials, get_long_timeout_s
 from quiesce_cli.terminal.source.point import Source
+from quiesce_cli.terminal.target import find_credentials, get_long_timeout_s
 
 
 @dataclass(slots=True)

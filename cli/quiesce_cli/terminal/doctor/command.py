@@ -14,8 +14,8 @@ from quiesce_cli.terminal.doctor import Diagnosis, run_checks
 from quiesce_cli.terminal.doctor.cluster import diagnose_cluster, diagnose_own_machine
 from quiesce_cli.terminal.doctor.host import HOST_CHECKS, HostedDaemon, read_daemon_config, to_local_address
 from quiesce_cli.terminal.doctor.status import read_health
-from quiesce_cli.terminal.options import cluster_option, coordinator_option
 from quiesce_cli.terminal.output import Output, pass_output
+from quiesce_cli.terminal.target import cluster_option, coordinator_option
 from quiesce_coordinator.health.conditions import ConditionKind, Severity
 from quiesce_coordinator.health.state import HealthState
 from quiesce_core.server.daemon_certificate import allow_plain_text, use_certificates

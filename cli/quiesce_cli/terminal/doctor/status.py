@@ -20,17 +20,15 @@ from quiesce.text import (
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_STANDBY
 from quiesce.v1.conditions_pb2 import ArchiveStatus, HealthReport, StandbyStatus
 from quiesce_cli.terminal.formatting import format_periods
-from quiesce_cli.terminal.options import (
-    REPOSITORY,
+from quiesce_cli.terminal.output import Output, pass_output
+from quiesce_cli.terminal.repository_options import REPOSITORY, key_file_option, refuse_unused_key_file
+from quiesce_cli.terminal.target import (
     cluster_option,
     coordinator_option,
     find_credentials,
     get_timeout_s,
-    key_file_option,
-    refuse_unused_key_file,
     skip_address_resolution,
 )
-from quiesce_cli.terminal.output import Output, pass_output
 from quiesce_coordinator.health.conditions import Condition, Severity
 from quiesce_coordinator.health.report import fetch_health
 from quiesce_coordinator.health.state import HealthState

@@ -34,8 +34,8 @@ from quiesce.v1.jobs_pb2 import Job
 from quiesce.v1.policies_pb2 import Policy
 from quiesce_cli.json_forms import to_json_form
 from quiesce_cli.terminal.doctor.command import DoctorReport, config_option, format_findings, run_all_checks
-from quiesce_cli.terminal.options import cluster_option, coordinator_option, find_credentials, get_optional_timeout_s
 from quiesce_cli.terminal.output import Output, pass_output
+from quiesce_cli.terminal.target import cluster_option, coordinator_option, find_credentials, get_optional_timeout_s
 from quiesce_coordinator.health.state import await_result_or_error
 from quiesce_core.base.durable_files import write_user_file
 

@@ -10,17 +10,16 @@ from quiesce.errors import InvalidRequest
 from quiesce.records.recovery_target import parse_statement_target, parse_target
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_cli.terminal.completion import complete_policies
-from quiesce_cli.terminal.options import (
+from quiesce_cli.terminal.options import ParsedValue
+from quiesce_cli.terminal.repository_options import (
     ANY_REPOSITORY,
-    ParsedValue,
     add_source_cluster_option,
-    coordinator_option,
     key_file_option,
     refuse_unused_key_file,
-    skip_address_resolution,
 )
 from quiesce_cli.terminal.source.files import add_passphrase_option
 from quiesce_cli.terminal.source.point import Source
+from quiesce_cli.terminal.target import coordinator_option, skip_address_resolution
 
 Command = Callable[..., Any]
 _SOURCE_OPTIONS = ("repository", "coordinator", "source_cluster", "policy", "passphrase_file")

@@ -32,8 +32,8 @@ from quiesce_cli.terminal import main
 from quiesce_cli.terminal.commands.backups import policies
 from quiesce_cli.terminal.formatting import build_snapshot_properties
 from quiesce_cli.terminal.main import run
-from quiesce_cli.terminal.options import cluster_option
 from quiesce_cli.terminal.output import Output, pass_output
+from quiesce_cli.terminal.target import cluster_option
 from quiesce_core.server.server import RpcServer
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 from tests.support.terminal import PseudoTerminal

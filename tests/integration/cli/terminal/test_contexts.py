@@ -20,11 +20,11 @@ from quiesce.errors import (
 )
 from quiesce.rpc.credentials import resolve_credentials
 from quiesce_cli.context_file import store_token, write_contexts
-from quiesce_cli.terminal import main, options
+from quiesce_cli.terminal import main, target
 from quiesce_cli.terminal.clients import connect_cluster
 from quiesce_cli.terminal.commands.access import context
 from quiesce_cli.terminal.commands.data import databases
-from quiesce_cli.terminal.options import cluster_option, coordinator_option, find_credentials
+from quiesce_cli.terminal.target import cluster_option, coordinator_option, find_credentials
 from quiesce_core.server.certificates import create_authority
 from tests.support.tools.output import install_probe_command
 
@@ -46,7 +46,7 @@ def answering(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
     ids: dict[str, str] = {}
     # Nothing listens at the addresses of these tests.
     monkeypatch.setattr(databases, "connect_cluster", lambda addresses: connect_cluster(addresses, timeout_s=0.2))
-    for module in (options, context):
+    for module in (target, context):
         monkeypatch.setattr(module, "fetch_cluster_id", lambda addresses, _: ids.get(addresses, ""))
     return ids
 

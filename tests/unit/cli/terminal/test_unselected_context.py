@@ -12,7 +12,7 @@ from quiesce.sql.parsing.parser import parse_statement
 from quiesce_cli.terminal.clients import DaemonStartWait
 from quiesce_cli.terminal.console import interpreter
 from quiesce_cli.terminal.main import cli, run
-from quiesce_cli.terminal.options import AddressOption, MutatingCommand
+from quiesce_cli.terminal.target import AddressOption, MutatingCommand
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.key_files import KeyFile, read_kit
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot

@@ -15,8 +15,9 @@ from quiesce.time_parser import parse_past_time_ms
 from quiesce.v1.audit_pb2 import AuditEntry
 from quiesce_cli.json_forms import to_json_form
 from quiesce_cli.terminal.clients import connect_cluster
-from quiesce_cli.terminal.options import ParsedValue, cluster_option, get_long_timeout_s
+from quiesce_cli.terminal.options import ParsedValue
 from quiesce_cli.terminal.output import Column, Output, pass_output
+from quiesce_cli.terminal.target import cluster_option, get_long_timeout_s
 from quiesce_core.snapshot.manifest import is_generated_snapshot_id
 
 # Splits a subject value such as `roles=admin databases=shop,blog` into names.

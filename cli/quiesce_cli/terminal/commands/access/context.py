@@ -9,8 +9,9 @@ import msgspec
 
 from quiesce.contexts import LOCAL, ClusterContext, get_contexts_path, read_contexts
 from quiesce_cli.context_file import select_context, write_contexts
-from quiesce_cli.terminal.options import DIRECTORY, complete_contexts, fetch_cluster_id, find_credentials
+from quiesce_cli.terminal.options import DIRECTORY
 from quiesce_cli.terminal.output import Column, Output, pass_output
+from quiesce_cli.terminal.target import complete_contexts, fetch_cluster_id, find_credentials
 
 
 @click.group(name="context", invoke_without_command=True)

@@ -9,8 +9,8 @@ from quiesce.errors import QuiesceError
 from quiesce.v1.access_pb2 import Role
 from quiesce_cli.context_file import store_token
 from quiesce_cli.terminal.commands.access.administrators import AdminToken, obtain_admin_token
-from quiesce_cli.terminal.options import find_credentials, find_key_holder_context, get_long_timeout_s
 from quiesce_cli.terminal.output import Output
+from quiesce_cli.terminal.target import find_credentials, find_key_holder_context, get_long_timeout_s
 from quiesce_core.server.access import SETUP_ADMIN_ROLES
 
 # Not `first-admin`, because a restore must not give a new token to a user whose tokens were revoked.

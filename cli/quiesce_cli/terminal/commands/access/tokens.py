@@ -9,8 +9,9 @@ from quiesce.text import clock_ms, format_time
 from quiesce.v1.users_pb2 import TokenInfo, User
 from quiesce_cli.json_forms import to_json_form
 from quiesce_cli.terminal.clients import connect_cluster
-from quiesce_cli.terminal.options import DURATION, MutatingCommand, add_yes_option, cluster_option
+from quiesce_cli.terminal.options import DURATION, add_yes_option
 from quiesce_cli.terminal.output import Column, Output, pass_output
+from quiesce_cli.terminal.target import MutatingCommand, cluster_option
 from quiesce_core.schema.accounts import is_administrator
 
 _SHOWN_ID_CHARACTERS = 12

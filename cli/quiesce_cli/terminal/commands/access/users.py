@@ -18,16 +18,16 @@ from quiesce_cli.json_forms import to_json_form
 from quiesce_cli.terminal.clients import connect_cluster
 from quiesce_cli.terminal.commands.access.audit import show_audit_log
 from quiesce_cli.terminal.commands.access.tokens import describe_lockout, tokens_group
-from quiesce_cli.terminal.options import (
+from quiesce_cli.terminal.options import add_yes_option
+from quiesce_cli.terminal.output import Column, Output, pass_output
+from quiesce_cli.terminal.target import (
     MutatingCommand,
-    add_yes_option,
     cluster_option,
     find_credentials,
     get_long_timeout_s,
     get_selected_context,
     get_timeout_s,
 )
-from quiesce_cli.terminal.output import Column, Output, pass_output
 
 _ROLES = [name.removeprefix("ROLE_").lower() for name, _ in Role.items() if name != "ROLE_UNSPECIFIED"]
 

@@ -29,17 +29,11 @@ from quiesce_cli.terminal.formatting import (
     format_properties,
 )
 from quiesce_cli.terminal.habits import VERB_HABITS
-from quiesce_cli.terminal.options import (
-    NAMED_REPOSITORY,
-    RATE,
-    SECONDS,
-    ParsedValue,
-    ProtectingCommand,
-    coordinator_option,
-    names_option,
-)
+from quiesce_cli.terminal.options import RATE, SECONDS, ParsedValue, names_option
 from quiesce_cli.terminal.output import Column, Output, StagedProgress, pass_output
+from quiesce_cli.terminal.repository_options import NAMED_REPOSITORY
 from quiesce_cli.terminal.source.files import add_passphrase_option
+from quiesce_cli.terminal.target import ProtectingCommand, coordinator_option
 from quiesce_core.base.advanced_option import AdvancedOption
 
 # The options that a single backup and a policy share. Each has the name of a key of `BackupOptions`.

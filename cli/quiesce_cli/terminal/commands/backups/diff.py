@@ -17,17 +17,12 @@ from quiesce_cli.option_names import translate_arguments
 from quiesce_cli.terminal.clients import connect_coordinator
 from quiesce_cli.terminal.completion import complete_databases, complete_snapshots
 from quiesce_cli.terminal.encodings import NAME_OR_FILE
-from quiesce_cli.terminal.options import (
-    cluster_option,
-    find_credentials,
-    get_long_timeout_s,
-    names_option,
-    resolve_addresses,
-)
+from quiesce_cli.terminal.options import names_option
 from quiesce_cli.terminal.output import Column, Output, pass_output, truncate_cell
 from quiesce_cli.terminal.source.options import add_point_options, add_source_options
 from quiesce_cli.terminal.source.point import OpenedPoint, Source, print_origin
 from quiesce_cli.terminal.source.routes import open_point
+from quiesce_cli.terminal.target import cluster_option, find_credentials, get_long_timeout_s, resolve_addresses
 from quiesce_core.records.differences import Difference
 from quiesce_core.recovery.diff import (
     ChangeKind,

@@ -15,14 +15,10 @@ from quiesce_cli.terminal.clients import connect_coordinator
 from quiesce_cli.terminal.commands.backups.policies import assert_option
 from quiesce_cli.terminal.completion import complete_snapshots
 from quiesce_cli.terminal.formatting import RepositoryWaitPrinter, format_job, format_job_duration, format_properties
-from quiesce_cli.terminal.options import (
-    NAMED_REPOSITORY,
-    ProtectingCommand,
-    add_source_cluster_option,
-    coordinator_option,
-)
 from quiesce_cli.terminal.output import Output, StagedProgress, pass_output
+from quiesce_cli.terminal.repository_options import NAMED_REPOSITORY, add_source_cluster_option
 from quiesce_cli.terminal.source.options import at_option, policy_option
+from quiesce_cli.terminal.target import ProtectingCommand, coordinator_option
 from quiesce_core.snapshot.manifest import LATEST
 from quiesce_core.snapshot.origin import format_origin
 

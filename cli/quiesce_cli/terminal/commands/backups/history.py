@@ -13,9 +13,10 @@ from quiesce.text import format_time
 from quiesce.v1.history_pb2 import GetHistoryResponse, RecordVersion, StatementSummary
 from quiesce_cli.json_forms import format_enum
 from quiesce_cli.terminal.completion import complete_databases, complete_snapshots
-from quiesce_cli.terminal.options import COUNT, ParsedValue, add_source_cluster_option
+from quiesce_cli.terminal.options import COUNT, ParsedValue
 from quiesce_cli.terminal.output import Column, Output, pass_output
 from quiesce_cli.terminal.part_recovery import RECORD_ID, format_field_changes
+from quiesce_cli.terminal.repository_options import add_source_cluster_option
 from quiesce_cli.terminal.source.options import add_source_options
 from quiesce_cli.terminal.source.point import Source
 from quiesce_cli.terminal.source.routes import open_route

@@ -15,8 +15,9 @@ from quiesce_cli.terminal.commands.backups.drills import follow_drill, format_dr
 from quiesce_cli.terminal.commands.backups.recover import follow_recovery, format_recovery
 from quiesce_cli.terminal.completion import complete_jobs
 from quiesce_cli.terminal.formatting import format_job, format_job_duration, format_job_problems
-from quiesce_cli.terminal.options import MutatingCommand, coordinator_option, count_option
+from quiesce_cli.terminal.options import count_option
 from quiesce_cli.terminal.output import Column, Output, pass_output
+from quiesce_cli.terminal.target import MutatingCommand, coordinator_option
 from quiesce_coordinator.jobs.progress import get_current_step
 
 

@@ -11,7 +11,7 @@ import msgspec
 from quiesce.errors import ExitCode, FileUnusable, InvalidRequest
 from quiesce.text import clock_ms, format_protection, format_time
 from quiesce_cli.helm_release import read_helm_values
-from quiesce_cli.terminal.alarm_options import heartbeat_option, update_alarms, webhook_option
+from quiesce_cli.terminal.commands.alarm_options import heartbeat_option, update_alarms, webhook_option
 from quiesce_cli.terminal.encodings import NAME_OR_FILE
 from quiesce_cli.terminal.formatting import format_properties
 from quiesce_cli.terminal.options import DIRECTORY, names_option

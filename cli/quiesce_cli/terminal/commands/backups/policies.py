@@ -31,16 +31,10 @@ from quiesce_cli.terminal.commands.backups.protection import report_protection, 
 from quiesce_cli.terminal.completion import complete_policies
 from quiesce_cli.terminal.encodings import decode_argument
 from quiesce_cli.terminal.formatting import format_properties
-from quiesce_cli.terminal.options import (
-    COUNT,
-    NAMED_REPOSITORY,
-    SECONDS,
-    MutatingCommand,
-    ParsedValue,
-    add_yes_option,
-    coordinator_option,
-)
+from quiesce_cli.terminal.options import COUNT, SECONDS, ParsedValue, add_yes_option
 from quiesce_cli.terminal.output import Column, Output, pass_output
+from quiesce_cli.terminal.repository_options import NAMED_REPOSITORY
+from quiesce_cli.terminal.target import MutatingCommand, coordinator_option
 from quiesce_core.base.advanced_option import AdvancedOption
 
 _SHOWN_RUNS = 3

@@ -22,8 +22,8 @@ from quiesce.v1.conditions_pb2 import (
 )
 from quiesce.v1.policies_pb2 import Policy
 from quiesce_cli.terminal.clients import connect_coordinator
-from quiesce_cli.terminal.options import find_credentials
 from quiesce_cli.terminal.output import Output
+from quiesce_cli.terminal.target import find_credentials
 
 # The wait fails after this long without progress. It allows for a coordinator failover and for retries of the archiver.
 STALL_TIMEOUT_S = 120.0

@@ -28,12 +28,7 @@ from quiesce_cli.terminal.clients import create_coordinator, wait_for_coordinato
 from quiesce_cli.terminal.completion import complete_databases, complete_snapshots
 from quiesce_cli.terminal.encodings import NAME_OR_FILE
 from quiesce_cli.terminal.formatting import RepositoryWaitPrinter, format_properties
-from quiesce_cli.terminal.options import (
-    MutatingCommand,
-    add_yes_option,
-    coordinator_option,
-    coordinator_repository_option,
-)
+from quiesce_cli.terminal.options import add_yes_option
 from quiesce_cli.terminal.output import Output, StagedProgress, pass_output
 from quiesce_cli.terminal.part_recovery import (
     NOT_ATOMIC,
@@ -46,9 +41,11 @@ from quiesce_cli.terminal.part_recovery import (
     format_source,
     parse_part_options,
 )
+from quiesce_cli.terminal.repository_options import coordinator_repository_option
 from quiesce_cli.terminal.source.files import find_passphrase
 from quiesce_cli.terminal.source.options import add_point_options, pass_source, policy_option
 from quiesce_cli.terminal.source.point import Source, print_origin
+from quiesce_cli.terminal.target import MutatingCommand, coordinator_option
 from quiesce_core.snapshot.origin import format_origin
 
 # How many changes of a partial recovery are shown before the confirmation prompt.

@@ -25,19 +25,16 @@ from quiesce.text import clock_ms, format_amount, format_protection
 from quiesce_cli.terminal.clients import connect_coordinator
 from quiesce_cli.terminal.commands.backups.kit import kit_group
 from quiesce_cli.terminal.commands.backups.repository_check import run_repository_check, run_repository_repair
-from quiesce_cli.terminal.options import (
+from quiesce_cli.terminal.options import RATE, RunbookGroup, add_yes_option
+from quiesce_cli.terminal.output import Column, Output, pass_output
+from quiesce_cli.terminal.repository_options import (
     NAMED_REPOSITORY,
     NEW_REPOSITORY,
-    RATE,
     REPOSITORY,
-    MutatingCommand,
-    RunbookGroup,
     add_source_cluster_option,
-    add_yes_option,
-    coordinator_option,
     key_file_option,
 )
-from quiesce_cli.terminal.output import Column, Output, pass_output
+from quiesce_cli.terminal.target import MutatingCommand, coordinator_option
 from quiesce_core.base.durable_files import write_user_file
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository, open_repository

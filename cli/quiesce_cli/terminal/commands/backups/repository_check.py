@@ -13,22 +13,22 @@ from quiesce.errors import (
 from quiesce.text import clock_ms, format_amount, format_protection, format_rfc3339, format_size, format_time
 from quiesce_cli.terminal.completion import complete_snapshots
 from quiesce_cli.terminal.formatting import format_properties
-from quiesce_cli.terminal.options import (
+from quiesce_cli.terminal.options import ParsedValue
+from quiesce_cli.terminal.output import Output, pass_output
+from quiesce_cli.terminal.repository_options import (
     KEYS_STAY_IN_COORDINATOR,
     REPOSITORY,
     UNRESOLVED_REPOSITORY,
-    ParsedValue,
     RepositoryOpener,
     add_source_cluster_option,
-    coordinator_option,
     key_file_option,
     refuse_unused_key_file,
     resolve_repository,
 )
-from quiesce_cli.terminal.output import Output, pass_output
 from quiesce_cli.terminal.source.options import pass_source, skip_coordinator_for_address
 from quiesce_cli.terminal.source.point import Source
 from quiesce_cli.terminal.source.routes import open_route
+from quiesce_cli.terminal.target import coordinator_option
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.keys.key_files import read_configured_key_file
 from quiesce_core.repository.maintenance.damage import ObjectDamage, repair_repository, report_damage

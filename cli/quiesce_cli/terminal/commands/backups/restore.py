@@ -57,32 +57,30 @@ from quiesce_cli.terminal.commands.access.restore_admin import log_in_after_rest
 from quiesce_cli.terminal.completion import complete_snapshots
 from quiesce_cli.terminal.encodings import NAME_OR_FILE
 from quiesce_cli.terminal.formatting import RepositoryWaitPrinter, show_restore_progress
-from quiesce_cli.terminal.options import (
-    DIRECTORY,
-    DURATION,
-    FIRST_PORT,
+from quiesce_cli.terminal.options import DIRECTORY, DURATION, FIRST_PORT, count_option, names_option
+from quiesce_cli.terminal.output import Output, StagedProgress, pass_output
+from quiesce_cli.terminal.repository_options import (
     UNRESOLVED_REPOSITORY,
     RepositoryOpener,
     add_bucket_time_option,
-    check_cluster_is_meant,
-    cluster_option,
-    coordinator_option,
-    count_option,
-    find_credentials,
-    get_optional_timeout_s,
-    get_timeout_s,
     key_file_option,
-    names_option,
-    prefer_ca_key,
     refuse_unused_key_file,
     resolve_repository,
-    skip_address_resolution,
 )
-from quiesce_cli.terminal.output import Output, StagedProgress, pass_output
 from quiesce_cli.terminal.restore_summary import RestoreSummary, describe_cluster_after_failure, print_plan
 from quiesce_cli.terminal.source.files import is_snapshot_file, open_user_file
 from quiesce_cli.terminal.source.options import add_point_options, pass_source, policy_option
 from quiesce_cli.terminal.source.point import Source
+from quiesce_cli.terminal.target import (
+    check_cluster_is_meant,
+    cluster_option,
+    coordinator_option,
+    find_credentials,
+    get_optional_timeout_s,
+    get_timeout_s,
+    prefer_ca_key,
+    skip_address_resolution,
+)
 from quiesce_core.base.advanced_option import AdvancedOption
 from quiesce_core.base.paths import build_past_address
 from quiesce_core.repository import open_repository

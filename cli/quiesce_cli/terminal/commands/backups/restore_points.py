@@ -9,11 +9,12 @@ from quiesce.text import format_time
 from quiesce.v1.recovery_target_pb2 import RestorePoint
 from quiesce_cli.terminal.clients import connect_coordinator
 from quiesce_cli.terminal.formatting import format_properties
-from quiesce_cli.terminal.options import ProtectingCommand, add_source_cluster_option, coordinator_option
 from quiesce_cli.terminal.output import Column, Output, pass_output
+from quiesce_cli.terminal.repository_options import add_source_cluster_option
 from quiesce_cli.terminal.source.options import add_source_options
 from quiesce_cli.terminal.source.point import Source
 from quiesce_cli.terminal.source.routes import open_route
+from quiesce_cli.terminal.target import ProtectingCommand, coordinator_option
 
 
 @click.group(name="restore-points")

@@ -17,8 +17,9 @@ from quiesce.v1.recovery_target_pb2 import DataOrigin
 from quiesce_cli.terminal.clients import connect_coordinator
 from quiesce_cli.terminal.completion import complete_databases, complete_snapshots
 from quiesce_cli.terminal.encodings import NAME_OR_FILE
-from quiesce_cli.terminal.options import add_source_cluster_option, names_option
+from quiesce_cli.terminal.options import names_option
 from quiesce_cli.terminal.output import Output, pass_output
+from quiesce_cli.terminal.repository_options import add_source_cluster_option
 from quiesce_cli.terminal.source.files import add_passphrase_option, choose_passphrase
 from quiesce_cli.terminal.source.options import add_source_options
 from quiesce_cli.terminal.source.point import Source, print_origin

@@ -26,24 +26,19 @@ from quiesce_cli.terminal.formatting import (
     format_snapshot_protection,
     get_os_user_name,
 )
-from quiesce_cli.terminal.options import (
+from quiesce_cli.terminal.options import RETENTION_PERIOD, RunbookGroup, add_yes_option, names_option
+from quiesce_cli.terminal.output import Column, Output, pass_output
+from quiesce_cli.terminal.repository_options import (
     KEYS_STAY_IN_COORDINATOR,
-    RETENTION_PERIOD,
-    MutatingCommand,
-    ProtectingCommand,
-    RunbookGroup,
     add_bucket_time_option,
     add_source_cluster_option,
-    add_yes_option,
-    coordinator_option,
     coordinator_repository_option,
-    names_option,
 )
-from quiesce_cli.terminal.output import Column, Output, pass_output
 from quiesce_cli.terminal.restore_summary import format_user_counts
 from quiesce_cli.terminal.source.options import add_source_options, policy_option
 from quiesce_cli.terminal.source.point import Source
 from quiesce_cli.terminal.source.routes import open_route
+from quiesce_cli.terminal.target import MutatingCommand, ProtectingCommand, coordinator_option
 from quiesce_core.base.paths import build_past_address
 from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.manifest import LATEST, decode_manifest

@@ -12,14 +12,11 @@ from quiesce_cli.terminal.clients import connect_coordinator, wait_for_coordinat
 from quiesce_cli.terminal.commands.backups.history import NAME_OR_PAST_TIME
 from quiesce_cli.terminal.commands.backups.recover import confirm_and_run, follow_recovery
 from quiesce_cli.terminal.completion import complete_databases, complete_snapshots
-from quiesce_cli.terminal.options import (
-    MutatingCommand,
-    add_yes_option,
-    coordinator_option,
-    coordinator_repository_option,
-)
+from quiesce_cli.terminal.options import add_yes_option
 from quiesce_cli.terminal.output import Output, pass_output
 from quiesce_cli.terminal.part_recovery import NOT_ATOMIC, ON_CONFLICT, add_steps_option
+from quiesce_cli.terminal.repository_options import coordinator_repository_option
+from quiesce_cli.terminal.target import MutatingCommand, coordinator_option
 
 
 @click.command(name="undo", cls=MutatingCommand)

@@ -42,10 +42,11 @@ from quiesce_cli.host_directories import (
     parse_hosts,
     write_host_directory,
 )
-from quiesce_cli.terminal.alarm_options import heartbeat_option, update_alarms, webhook_option
+from quiesce_cli.terminal.commands.alarm_options import heartbeat_option, update_alarms, webhook_option
 from quiesce_cli.terminal.encodings import NAME_OR_FILE
-from quiesce_cli.terminal.options import DIRECTORY, NEW_REPOSITORY
+from quiesce_cli.terminal.options import DIRECTORY
 from quiesce_cli.terminal.output import Output, pass_output
+from quiesce_cli.terminal.repository_options import NEW_REPOSITORY
 from quiesce_coordinator.config import parse_secret_url
 from quiesce_coordinator.scheduling.policies import format_suggested_policy
 from quiesce_core.base.durable_files import fsync, make_directories, remove_partial_user_files, write_durably

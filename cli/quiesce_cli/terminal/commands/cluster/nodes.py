@@ -39,16 +39,9 @@ from quiesce_cli.terminal.commands.cluster.check import check_node
 from quiesce_cli.terminal.commands.cluster.salvage import salvage_data
 from quiesce_cli.terminal.completion import complete_nodes
 from quiesce_cli.terminal.formatting import get_os_user_name
-from quiesce_cli.terminal.options import (
-    DURATION,
-    MutatingCommand,
-    ParsedValue,
-    RunbookGroup,
-    add_yes_option,
-    cluster_option,
-    get_long_timeout_s,
-)
+from quiesce_cli.terminal.options import DURATION, ParsedValue, RunbookGroup, add_yes_option
 from quiesce_cli.terminal.output import Column, Output, pass_output
+from quiesce_cli.terminal.target import MutatingCommand, cluster_option, get_long_timeout_s
 from quiesce_coordinator.health.state import get_cluster_levels
 from quiesce_core.base.leases import find_drain_lease
 from quiesce_node.levels import describe_level, explain_blocked_level

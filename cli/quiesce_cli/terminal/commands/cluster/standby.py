@@ -10,8 +10,9 @@ from quiesce.text import format_amount, format_exact_time, format_time
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_STANDBY
 from quiesce.v1.standby_pb2 import PromoteResponse
 from quiesce_cli.terminal.clients import connect_coordinator
-from quiesce_cli.terminal.options import DURATION, MutatingCommand, add_yes_option, coordinator_option
+from quiesce_cli.terminal.options import DURATION, add_yes_option
 from quiesce_cli.terminal.output import Output, pass_output
+from quiesce_cli.terminal.target import MutatingCommand, coordinator_option
 
 
 @click.group(name="standby")

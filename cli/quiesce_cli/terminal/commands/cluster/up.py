@@ -50,9 +50,11 @@ from quiesce_cli.terminal.commands.cluster.status_page import (
 )
 from quiesce_cli.terminal.commands.cluster.web import public_url_option
 from quiesce_cli.terminal.encodings import NAME_OR_FILE
-from quiesce_cli.terminal.options import DIRECTORY, FIRST_PORT, NEW_REPOSITORY, count_option, resolve_addresses
+from quiesce_cli.terminal.options import DIRECTORY, FIRST_PORT, count_option
 from quiesce_cli.terminal.output import Output
+from quiesce_cli.terminal.repository_options import NEW_REPOSITORY
 from quiesce_cli.terminal.supervisor import COORDINATOR, Supervisor
+from quiesce_cli.terminal.target import resolve_addresses
 from quiesce_core.base.leases import find_drain_lease, is_in_service
 from quiesce_core.base.network import list_listener_hosts
 from quiesce_core.base.paths import parse_named_repositories

@@ -11,8 +11,8 @@ import click
 from click.core import ParameterSource
 
 from quiesce.addresses import is_loopback
-from quiesce_cli.terminal.options import ServerCommand, cluster_option, coordinator_option, find_credentials
 from quiesce_cli.terminal.output import Output, pass_output
+from quiesce_cli.terminal.target import ServerCommand, cluster_option, coordinator_option, find_credentials
 
 if TYPE_CHECKING:
     from quiesce_cli.web.origins import PublicUrl

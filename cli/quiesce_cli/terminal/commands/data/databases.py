@@ -11,20 +11,14 @@ from quiesce.limits import LOSS_MIN_RECORDS
 from quiesce.text import format_amount
 from quiesce.v1.databases_pb2 import Database, DatabaseState, SchemaChange
 from quiesce_cli.json_forms import format_enum
-from quiesce_cli.rescue import list_rescuable_databases
 from quiesce_cli.terminal.clients import connect_cluster
 from quiesce_cli.terminal.commands.data.orientdb import diff_export_files
 from quiesce_cli.terminal.commands.data.watch import watch_database
 from quiesce_cli.terminal.completion import complete_databases
 from quiesce_cli.terminal.formatting import format_index_status
-from quiesce_cli.terminal.options import (
-    MutatingCommand,
-    add_yes_option,
-    cluster_option,
-    find_credentials,
-    get_timeout_s,
-)
+from quiesce_cli.terminal.options import add_yes_option
 from quiesce_cli.terminal.output import Column, Output, pass_output
+from quiesce_cli.terminal.target import MutatingCommand, cluster_option, find_credentials, get_timeout_s
 
 
 @click.group(name="databases", invoke_without_command=True)
@@ -73,6 +67,9 @@ async def _fetch_databases(output: Output, cluster: str, *, everything: bool) ->
         except QuiesceError as error:
             # The client knows the cluster's id if any node has responded.
             if client.cluster_id and (error.retryable or isinstance(error, NoAnswer)):
+                # Imported here, because the console loads this module on every start.
+                from quiesce_cli.rescue import list_rescuable_databases
+
                 with contextlib.suppress(QuiesceError):
                     databases = await list_rescuable_databases(client, output.print_message, everything=everything)
                     if databases is not None:

@@ -20,14 +20,14 @@ from quiesce_cli.parquet.datasets import select_datasets
 from quiesce_cli.parquet.destination import ExportDestination
 from quiesce_cli.parquet.exporter import DatasetReport, ParquetManifest, export_parquet, require_pyarrow
 from quiesce_cli.rescue import choose_rescue_source
+from quiesce_cli.terminal.commands.data.orientdb_options import add_option_flags, apply_flags
 from quiesce_cli.terminal.completion import complete_databases, complete_files
 from quiesce_cli.terminal.encodings import NAME_OR_FILE
-from quiesce_cli.terminal.options import cluster_option, find_credentials, get_long_timeout_s
-from quiesce_cli.terminal.orientdb_options import add_option_flags, apply_flags
 from quiesce_cli.terminal.output import Output, StagedProgress, pass_output
 from quiesce_cli.terminal.source.options import add_point_options, add_source_options
 from quiesce_cli.terminal.source.point import OpenedPoint, Source, print_origin
 from quiesce_cli.terminal.source.routes import open_point
+from quiesce_cli.terminal.target import cluster_option, find_credentials, get_long_timeout_s
 from quiesce_core.base.advanced_option import AdvancedOption
 from quiesce_core.base.paths import is_bucket_address, parse_repository_address
 from quiesce_core.orientdb import (

@@ -24,8 +24,10 @@ from quiesce.client import AsyncClient, AsyncCoordinator
 from quiesce.client.loop_thread import run_coroutine
 from quiesce.errors import DeadlineExceeded, FileUnusable, QuiesceError, Unavailable
 from quiesce.text import format_amount
+from quiesce_cli.terminal.commands.data.orientdb_options import add_option_flags, apply_flags
 from quiesce_cli.terminal.completion import complete_databases
-from quiesce_cli.terminal.options import (
+from quiesce_cli.terminal.output import Output, StagedProgress, pass_output
+from quiesce_cli.terminal.target import (
     MutatingCommand,
     cluster_option,
     coordinator_option,
@@ -34,8 +36,6 @@ from quiesce_cli.terminal.options import (
     get_optional_timeout_s,
     get_timeout_s,
 )
-from quiesce_cli.terminal.orientdb_options import add_option_flags, apply_flags
-from quiesce_cli.terminal.output import Output, StagedProgress, pass_output
 from quiesce_core.base.durable_files import build_write_error, fsync
 from quiesce_core.base.paths import compute_default_reserve_bytes, read_free_bytes
 from quiesce_core.orientdb import (

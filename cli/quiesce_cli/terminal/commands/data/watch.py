@@ -10,8 +10,8 @@ from quiesce.records import RecordKind
 from quiesce.records.changes import describe_schema_change, format_statement_id
 from quiesce.text import escape_to_single_line, format_rfc3339, format_size, format_time
 from quiesce_cli.terminal.clients import connect_cluster
-from quiesce_cli.terminal.options import cluster_option, get_long_timeout_s
 from quiesce_cli.terminal.output import Output, pass_output
+from quiesce_cli.terminal.target import cluster_option, get_long_timeout_s
 
 _MAX_BODY_CHARACTERS = 200
 
