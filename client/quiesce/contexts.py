@@ -195,7 +195,7 @@ def _check_unknown_fields(document: dict[str, Any]) -> None:
             )
 
 
-def _check_spelling(fields: dict[str, Any], struct: type[msgspec.Struct], place: str) -> None:
+def _check_spelling(fields: dict[str, Any], struct: type[msgspec.Struct], description: str) -> None:
     def normalize(name: str) -> str:
         return "".join(filter(str.isalnum, name.lower()))
 
@@ -203,7 +203,7 @@ def _check_spelling(fields: dict[str, Any], struct: type[msgspec.Struct], place:
     for name in fields:
         known_name = known_names.get(normalize(name), name)
         if name != known_name:
-            raise ValueError(f"{place} has the unknown field `{name}`. Its correct spelling is `{known_name}`")
+            raise ValueError(f"{description} has the unknown field `{name}`. Its correct spelling is `{known_name}`")
 
 
 def find_context_by_address(addresses: str, selected_name: str = "") -> tuple[str, ClusterContext] | None:
