@@ -49,8 +49,7 @@ class RunDrillRequest(_message.Message):
     @_builtins.property
     def at(self) -> _recovery_target_pb2.RecoveryTarget:
         """Test this point in time instead of a snapshot. With `policy`, the drill uses the policy's repository and
-        assertions, but its result is not recorded for the policy. Requires cluster level 6. Coordinators before 0.8.0
-        ignore it, unless `snapshot_id` ends with `(needs a coordinator of version 0.8.0)`, which they reject.
+        assertions, but its result is not recorded for the policy. Requires cluster level 6.
         """
 
     def __init__(

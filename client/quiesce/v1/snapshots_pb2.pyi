@@ -280,8 +280,7 @@ class ListSnapshotsRequest(_message.Message):
     """Return only the snapshots with this label."""
     policy: _builtins.str
     """Return only the snapshots of this policy, and damaged ones, whose policy is unknown. If `repository` is empty, the
-    policy's repository is used. Coordinators before 0.8.0 ignore it, unless `repository` ends with
-    `(needs a coordinator of version 0.8.0)`, which they reject.
+    policy's repository is used.
     """
     def __init__(
         self,
@@ -610,9 +609,7 @@ class RestoreSnapshotRequest(_message.Message):
     source_cluster: _builtins.str
     """As in GetSnapshotRequest."""
     policy: _builtins.str
-    """Use only the repositories with snapshots of this policy. Without `at`, `latest` is the policy's newest snapshot.
-    `snapshot_id` may then be empty, which means `latest`, and which coordinators before 0.8.0 reject.
-    """
+    """Use only the repositories with snapshots of this policy. Without `at`, `latest` is the policy's newest snapshot."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[_node_pb2.Member]:
         """Ids and addresses of the nodes that will form the new cluster."""

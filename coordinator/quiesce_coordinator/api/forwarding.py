@@ -20,6 +20,7 @@ from typing import Any
 import grpc.aio
 import structlog
 
+from quiesce.client.coordinator.calls import add_version_mark, remove_version_mark
 from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.client.retries import LOST_ATTEMPT
 from quiesce.durations import POLL_S, QUICK_TIMEOUT_S
@@ -84,6 +85,7 @@ class LeaderForwarder:
             return handler
 
         def answer_stream(request: Any, context: Context) -> AsyncGenerator[Any]:
+            remove_version_mark(request)
             return _IncomingCall(self, method.with_request(request), handler, context).answer()
 
         async def answer_unary(request: Any, context: Context) -> Any:
@@ -278,7 +280,9 @@ class _IncomingCall:
             await self._loop.create_future()
 
     def _build_call(self) -> RpcCall[Any]:
-        return build_forwarded_call(self._call, self._context, self._forwarder.connections.credentials)
+        # During an upgrade, the leader may be older than this coordinator.
+        call = add_version_mark(self._call)
+        return build_forwarded_call(call, self._context, self._forwarder.connections.credentials)
 
     def _record_response(self, response: Any) -> None:
         """Reset the retry state after a response, and remember the job if the response shows one that is running."""

@@ -12,7 +12,6 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from functools import partial
 
-from quiesce.client.coordinator.calls import VERSION_MARK
 from quiesce.durations import FAST_POLL_S
 from quiesce.errors import DeadlineExceeded, InvalidRequest, UnknownJob
 from quiesce.v1 import (
@@ -158,7 +157,6 @@ class DrillsService(drills_pb2_grpc.DrillsServicer):
 
     async def Run(self, request: RunDrillRequest, context: Context) -> AsyncIterator[JobProgress]:
         """Start a restore drill for a policy or a snapshot, and stream its progress until it finishes."""
-        request.snapshot_id = request.snapshot_id.removesuffix(VERSION_MARK)
         if request.policy:
             if request.repository or request.snapshot_id:
                 raise InvalidRequest(detail="specify either a policy or a snapshot for a restore drill, not both")

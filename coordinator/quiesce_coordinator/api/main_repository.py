@@ -12,7 +12,6 @@ import time
 from functools import partial
 from typing import Any
 
-from quiesce.client.coordinator.calls import VERSION_MARK
 from quiesce.durations import PROBE_TIMEOUT_S
 from quiesce.errors import QuiesceError
 from quiesce.v1.backup_job_pb2 import CreateBackupRequest
@@ -66,8 +65,6 @@ class MainRepository:
         return repositories.get(policy.repositories[0])
 
     async def _complete_request(self, max_age_s: float, request: Any) -> None:
-        if isinstance(request, ListSnapshotsRequest):
-            request.repository = request.repository.removesuffix(VERSION_MARK)
         if not _means_main_repository(request):
             return
         if isinstance(request, RecoverRequest | ListSnapshotsRequest) and request.policy:
@@ -100,7 +97,7 @@ def _means_newest_data(request: object) -> bool:
         return False
     if isinstance(request, RecoverRequest) and request.source_cluster:
         return False
-    return request.at.HasField("end") and request.snapshot_id.removesuffix(VERSION_MARK) in ("", LATEST)
+    return request.at.HasField("end") and request.snapshot_id in ("", LATEST)
 
 
 def _means_main_repository(request: object) -> bool:

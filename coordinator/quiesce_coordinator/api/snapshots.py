@@ -13,7 +13,6 @@ from functools import partial
 import msgspec
 
 from quiesce.addresses import to_client_address
-from quiesce.client.coordinator.calls import VERSION_MARK
 from quiesce.client.retries import describe_failure
 from quiesce.durations import POLL_S, QUICK_TIMEOUT_S
 from quiesce.errors import (
@@ -133,7 +132,6 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
         self, request: snapshots_pb2.ListSnapshotsRequest, context: Context
     ) -> snapshots_pb2.ListSnapshotsResponse:
         """List the snapshots in a repository: damaged and missing snapshots first, then the others, oldest first."""
-        request.repository = request.repository.removesuffix(VERSION_MARK)
         repository = self._repositories.get(request.repository)
         summaries = await repository.list_snapshots()
         missing = self._monitor.list_missing(repository.location, {summary.id for summary in summaries})
@@ -262,8 +260,6 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
         """
         if request.repository:
             request.repository = self._repositories.get(request.repository).name
-        if request.policy and not request.snapshot_id:
-            request.snapshot_id = LATEST
         require_snapshot_id(request.snapshot_id)
         run_on_all = partial(self._repositories.run_on_all, request.repository)
         check_members(request.members)

@@ -9,7 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from dev.harness.builds import Build
+from dev.harness.builds import Build, build_version, read_releases
+from dev.harness.cluster import Cluster
+from quiesce import Coordinator
+from quiesce.errors import InvalidRequest, UnknownRepository
 from quiesce.rpc.credentials import uses_tls
 from quiesce_node.levels import LEVEL
 from tests.compat.upgrade import builds
@@ -106,3 +109,39 @@ def test_node_of_the_last_version_backs_up_between_the_installation_and_its_rest
     with harness:
         harness.back_up()
         harness.check_repository()
+
+
+@pytest.mark.long
+def test_coordinator_of_0_7_0_refuses_the_options_that_it_would_ignore(tmp_path):
+    cluster = Cluster(tmp_path, size=1, coordinators=2)
+    old_build = build_version("0.7.0", read_releases()["0.7.0"].commit)
+    old_address, new_address = cluster.coordinator_address.split(",")
+    new_daemon = cluster.coordinators.pop()
+    cluster.coordinators = [old_build.daemon(cluster.coordinator)]
+    cluster.coordinator_address = old_address
+    with (
+        cluster,
+        Coordinator(old_address, **cluster.credentials) as old,
+        Coordinator(new_address, **cluster.credentials) as new,
+    ):
+        # It starts second, so it forwards to the old leader.
+        cluster.coordinators.append(new_daemon)
+        cluster.coordinator_address += f",{new_address}"
+        cluster.start()
+        old.policies.create("nightly", cron="30 2 1 1 *", keep_last=2)
+        new.backups.create(policy="nightly").wait()
+        assert len(new.snapshots.list(policy="nightly")) == 1
+
+        for request in (
+            partial(old.snapshots.list, policy="nightly"),
+            partial(old.snapshots.plan_restore, "latest", cluster.members, policy="nightly"),
+            *(partial(target.backups.create, policy="nightly", keep_for=86_400) for target in (old, new)),
+            *(partial(target.drills.run, at="end") for target in (old, new)),
+        ):
+            with pytest.raises(UnknownRepository, match="needs a coordinator of version"):
+                request()
+        for target in (old, new):
+            with pytest.raises(InvalidRequest, match="either a policy or a snapshot"):
+                target.drills.run(at="end", policy="nightly")
+            with pytest.raises(InvalidRequest, match="client is newer"):
+                target.recoveries.run("latest", "shop", policy="nightly")

@@ -75,8 +75,8 @@ class Services:
 class MemoryServer(Services):
     """Services that answer at `address` until the test ends."""
 
-    def __init__(self) -> None:
-        super().__init__()
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
         listener = Listener(lambda: self)
         self.address = listener.address
         self.close = listener.close

@@ -9,6 +9,7 @@ from typing import Any
 from dev.harness.waiting import async_until
 from quiesce import errors
 from quiesce.client import AsyncCoordinator
+from quiesce.client.coordinator.calls import remove_version_mark
 from quiesce.v1 import backups_pb2_grpc, jobs_pb2_grpc, policies_pb2_grpc
 from quiesce.v1.jobs_pb2 import JobState
 from quiesce_coordinator.api.jobs import BackupsService, JobsService
@@ -90,7 +91,11 @@ class Coordinator:
 
 @contextlib.asynccontextmanager
 async def serving(coordinator: Coordinator, *, leads: bool = True) -> AsyncIterator[AsyncCoordinator]:
-    server = MemoryServer()
+    async def remove_mark(request: object) -> None:
+        # In a daemon, the forwarder does this.
+        remove_version_mark(request)
+
+    server = MemoryServer(hook_builders=[lambda _: remove_mark])
     policies_pb2_grpc.add_PoliciesServicer_to_server(coordinator.service, server.grpc)
     backups_pb2_grpc.add_BackupsServicer_to_server(
         BackupsService(coordinator.jobs, coordinator.leading.backups, check_label=lambda _: None), server.grpc

@@ -7,7 +7,6 @@ from functools import reduce
 from typing import Annotated, Any, Literal, TypedDict, Unpack, get_type_hints
 
 from quiesce import models
-from quiesce.client.coordinator.calls import VERSION_MARK
 from quiesce.client.coordinator.jobs import AsyncJobClient, AsyncJobHandle
 from quiesce.records import arguments
 from quiesce.records.arguments import Duration
@@ -172,8 +171,7 @@ class AsyncDrills(AsyncJobClient):
             'succeeded'
         """
         call = rpc.Drills.Run(
-            # An older coordinator would ignore `at`, and test a snapshot.
-            snapshot_id=snapshot_id if at is None else snapshot_id + VERSION_MARK,
+            snapshot_id=snapshot_id,
             repository=repository,
             policy=policy,
             at=to_target(at),

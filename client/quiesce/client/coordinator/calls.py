@@ -6,6 +6,7 @@ handles retries. `ServiceClient` adds the file uploads that the individual servi
 
 import asyncio
 import contextlib
+import copy
 import logging
 import math
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
@@ -39,6 +40,9 @@ from quiesce.rpc.conversion import Model
 from quiesce.rpc.credentials import Credentials
 from quiesce.rpc.method import SILENCE_KEY, RpcCall
 from quiesce.text import format_duration
+from quiesce.v1.backup_job_pb2 import CreateBackupRequest
+from quiesce.v1.drills_pb2 import RunDrillRequest
+from quiesce.v1.snapshots_pb2 import ListSnapshotsRequest, RestoreSnapshotRequest
 
 _log = logging.getLogger(__name__)
 
@@ -46,8 +50,31 @@ _CHUNK_BYTES = 1 << 20
 # These errors suggest that another coordinator may now be the leader.
 COORDINATOR_LOST = (CoordinatorNotLeader, JobTakenOver, Unavailable, DeadlineExceeded)
 
-# Appended to a name in a request whose other fields an older coordinator would ignore, so that it rejects the name.
-VERSION_MARK = "(needs a coordinator of version 0.8.0)"
+# The fields that a coordinator of 0.7.0 would ignore, with a wrong result. It refuses those of a recovery itself.
+_NEW_FIELDS = {
+    CreateBackupRequest: "keep_for_ms",
+    ListSnapshotsRequest: "policy",
+    RestoreSnapshotRequest: "policy",
+    RunDrillRequest: "at",
+}
+# No repository has such a name, so that coordinator refuses the request, and shows these words in its error.
+_VERSION_MARK = "(needs a coordinator of version 0.8.0)"
+
+
+def add_version_mark[ResponseT: Message](call: RpcCall[ResponseT]) -> RpcCall[ResponseT]:
+    """Return a call that an older coordinator refuses if it would ignore a field. Apply this to each outgoing call."""
+    new_field = _NEW_FIELDS.get(type(call.request))
+    if new_field is None or all(field.name != new_field for field, _ in call.request.ListFields()):
+        return call
+    request = copy.deepcopy(call.request)
+    request.repository += _VERSION_MARK
+    return replace(call, request=request)
+
+
+def remove_version_mark(request: Any) -> None:
+    """Undo `add_version_mark` in a request that a coordinator has received."""
+    if type(request) in _NEW_FIELDS:
+        request.repository = request.repository.removesuffix(_VERSION_MARK)
 
 
 class _RepositoryOutage:
@@ -99,6 +126,7 @@ class CoordinatorDispatcher:
         that it is still waiting for its repository.
         """
         self.connections.check_usable()
+        call = add_version_mark(call)
         started_s = clocks.monotonic() if deadline_s is None else deadline_s - self.timeout_s
         attempts = RetryState(call.method.operation, call.idempotency, started_s, self.timeout_s, self._random)
         repository_outage = _RepositoryOutage(self._repository_wait_s)

@@ -8,7 +8,7 @@ from typing import Any
 
 from quiesce import models
 from quiesce.client.calls import fetch_pages
-from quiesce.client.coordinator.calls import VERSION_MARK, ServiceClient, stream_models
+from quiesce.client.coordinator.calls import ServiceClient, stream_models
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import arguments
 from quiesce.records.recovery_target import to_target
@@ -45,9 +45,6 @@ class AsyncSnapshots(ServiceClient):
             >>> newest.databases
             ['shop']
         """
-        if policy:
-            # An older coordinator would ignore the policy, and list all snapshots of the main repository.
-            repository += VERSION_MARK
         pages = await fetch_pages(self._call, rpc.Snapshots.List(repository=repository, label=label, policy=policy))
         return [models.SnapshotSummary.from_proto(snapshot) for page in pages for snapshot in page.snapshots]
 
@@ -521,8 +518,7 @@ def _build_restore_request(
     return arguments.build_message(
         snapshots_pb2.RestoreSnapshotRequest,
         repository=repository,
-        # An older coordinator would ignore the policy, and restore the latest snapshot of any policy.
-        snapshot_id="" if policy and snapshot_id == "latest" else snapshot_id,
+        snapshot_id=snapshot_id,
         members=[
             arguments.build_message(Member, node_id=node_id, address=address) for node_id, address in members.items()
         ],

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -9,17 +10,15 @@ from unittest import mock
 import pytest
 
 from quiesce.errors import (
-    InvalidRequest,
     LatestLosesWrites,
     OutsideRecoveryWindow,
     RepositoryUnreachable,
     UnknownRepository,
-    UnknownSnapshot,
 )
 from quiesce.v1.databases_pb2 import SchemaChange
 from quiesce.v1.recovery_job_pb2 import Recovery
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
-from quiesce_coordinator.api import jobs, main_repository, snapshots
+from quiesce_coordinator.api import forwarding
 from quiesce_coordinator.jobs.recovery import child
 from quiesce_core.repository import open_repository
 from quiesce_core.snapshot.lineage import Lineage
@@ -123,13 +122,15 @@ def test_coordinator_that_ignores_new_fields_rejects_the_request(
         coordinator = site.coordinator
         assert {snapshot.policy for snapshot in await coordinator.snapshots.list(policy="live")} == {"live"}
         # Version 0.7.0 takes the mark for a part of the name.
-        for module in (jobs, main_repository, snapshots):
-            monkeypatch.setattr(module, "VERSION_MARK", "", raising=False)
-        with pytest.raises(UnknownRepository):
-            await coordinator.snapshots.list(policy="live")
-        with pytest.raises(UnknownSnapshot):
-            await coordinator.drills.run(at="end")
-        with pytest.raises(InvalidRequest):
-            await coordinator.drills.run(at="end", policy="live")
+        monkeypatch.setattr(forwarding, "remove_version_mark", lambda _: None)
+        for request in (
+            partial(coordinator.snapshots.list, policy="live"),
+            partial(coordinator.snapshots.plan_restore, "latest", {1: "127.0.0.99:1"}, policy="live"),
+            partial(coordinator.backups.create, keep_for=86_400),
+            partial(coordinator.drills.run, at="end"),
+        ):
+            with pytest.raises(UnknownRepository, match="needs a coordinator"):
+                await request()
+        assert await coordinator.snapshots.list()
 
     run_scenario(tmp_path, scenario)
