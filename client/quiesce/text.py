@@ -6,8 +6,9 @@ rename the window or hide a line. `Output` and the daemons' logs pass all text t
 """
 
 import re
+import shlex
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from datetime import UTC, datetime, timedelta, tzinfo
 
 MINUTE_MS = 60_000
@@ -229,6 +230,19 @@ def escape_control_characters(text: str) -> str:
 def escape_to_single_line(text: str) -> str:
     """Escape text for a table cell or a log line. Newlines and tabs are escaped as well."""
     return escape_control_characters(text).replace("\n", "\\n").replace("\t", "\\t")
+
+
+def join_shell_words(words: Iterable[str]) -> str:
+    """Like `shlex.join`, but the result keeps its meaning when an error prints it on one line, between backticks."""
+
+    def quote(word: str) -> str:
+        if "`" not in word and escape_to_single_line(word) == word:
+            return shlex.quote(word)
+        raw = word.encode(errors="surrogateescape")
+        escaped = (chr(byte) if 32 <= byte < 127 and chr(byte) not in "\\'`" else f"\\{byte:03o}" for byte in raw)
+        return f"$'{''.join(escaped)}'"
+
+    return " ".join(map(quote, words))
 
 
 def format_protection(encrypted: bool, lock_days: int) -> str:

@@ -3,8 +3,10 @@
 import importlib
 import io
 import os
+import shlex
 import sys
 from collections.abc import Sequence
+from itertools import pairwise
 from typing import Any
 
 import click
@@ -221,6 +223,15 @@ def _accepts_source_cluster(arguments: Sequence[str]) -> bool:
     return command is not None and any(parameter.name == "source_cluster" for parameter in command.params)
 
 
+def _format_connection_options(words: Sequence[str]) -> str:
+    """Return the options that select the cluster, each after a space, so that a suggested command reaches it too."""
+    options = ("--context", "--coordinator")
+    pairs = pairwise(["", *words])
+    return "".join(
+        f" {shlex.quote(word)}" for previous, word in pairs if previous in options or word.partition("=")[0] in options
+    )
+
+
 def _install_event_printer(output: Output) -> None:
     """Print library events, such as a warning about an unreachable repository. Daemons log these events instead."""
 
@@ -264,7 +275,7 @@ def run(arguments: Sequence[str] | None = None) -> int:
         return EXIT_INTERRUPTED
     except Exception as error:
         # Imported here, because the import takes 60 ms, and `quiesce --help` and tab completion must be fast.
-        from quiesce.errors import QuiesceError, RepositoryChoiceRequired, SeveralClusters
+        from quiesce.errors import LatestLosesWrites, QuiesceError, RepositoryChoiceRequired, SeveralClusters
 
         if not isinstance(error, QuiesceError):
             raise
@@ -274,6 +285,8 @@ def run(arguments: Sequence[str] | None = None) -> int:
             )
         elif isinstance(error, RepositoryChoiceRequired):
             output.print_error(error.with_fields(choices=format_choices(error.fields["choices"], "repository", words)))
+        elif isinstance(error, LatestLosesWrites):
+            output.print_error(error.with_fields(connection=_format_connection_options(words)))
         else:
             output.print_error(error)
         return error.exit_code

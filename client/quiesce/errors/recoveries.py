@@ -44,18 +44,25 @@ class LatestLosesWrites(NotApplied, status=Status.FAILED_PRECONDITION):
 
     template = (
         "`latest` means snapshot {snapshot_id} of {time}, and recovering from it would lose later writes: {detail}. "
-        "Nothing was changed. To recover {state}, run `quiesce recover {later} --database {database:shell}{options}`. "
-        "To recover the snapshot without the later writes, run "
-        "`quiesce recover {snapshot} --database {database:shell}{options}`. If another statement was the mistake, find "
-        "it with `quiesce history --database {database:shell}`."
+        "Nothing was changed. To recover {state}, run `quiesce recover {later} {options}{connection}`. To recover the "
+        "snapshot without the later writes, run `quiesce recover {snapshot} {options}{connection}`. If another "
+        "statement was the mistake, find it with `quiesce history --database {database:shell}{connection}`."
     )
 
     def _choose_template(self) -> str:
-        # Between a promotion and the next snapshot, only an undo can keep the later writes.
-        if self.fields.get("later") == "":
-            recovery = "To recover {state}, run `quiesce recover {later} --database {database:shell}{options}`"
-            return self.template.replace(recovery, "To revert {state}, run `quiesce undo {statement}`")
-        return self.template
+        template = self.template
+        suggestion = "To recover {state}, run `quiesce recover {later} {options}{connection}`."
+        if "undo" in self.fields:
+            template = template.replace(suggestion, "To revert {state}, run `quiesce undo {undo}{connection}`.")
+        elif "later" not in self.fields:
+            template = template.replace(suggestion, "No recovery point is known to contain those writes.")
+            template = template.partition(" If another")[0]
+        # A selection can exceed the size limit of an error, so the client adds `options` from the request.
+        if "options" not in self.fields:
+            template = template.replace("run `quiesce recover ", "repeat the recovery with `")
+            template = template.replace(" {options}{connection}`", "` in place of `latest`")
+        # Only the command line knows which options have selected the cluster.
+        return template if "connection" in self.fields else template.replace("{connection}", "")
 
 
 class RecordsConflict(NotApplied, status=Status.ABORTED):

@@ -64,7 +64,7 @@ async def recover_database(
     point: RecoveryPoint,
     request: RecoverRequest,
     attempt: RecoveryAttempt,
-    continuous: ArchiveRepository | None = None,
+    other_repositories: Sequence[ArchiveRepository] = (),
 ) -> RecoveryReport:
     """Copy a database from a recovery point into the cluster. A dry run only checks that this is possible.
 
@@ -87,8 +87,8 @@ async def recover_database(
     # A dry run needs this too, because the constructor raises if the source database is missing or incomplete.
     copy = await asyncio.to_thread(_DatabaseCopy, client, point, request, attempt)
     lineage = Lineage.from_member_list(members)
-    guard = LatestGuard(client, point, request, attempt, lineage, continuous)
-    await guard.check_database(copy.source_definition)
+    guard = LatestGuard(client, point, request, attempt, lineage, other_repositories)
+    await guard.check_database(copy.source, existing)
     is_own_lineage = lineage.includes(point.manifest)
     if not request.dry_run:
         await copy.fill_hidden_database()
@@ -108,7 +108,7 @@ async def recover_database(
     report = build_report(recovered, copy.record_count, existing, users)
     if request.dry_run and is_own_lineage and existing is not None and target == request.database:
         # The coordinator clears this again unless the archive covers the time since the recovery point.
-        report.whole_database.can_undo_instead = existing.id == copy.source_definition.id
+        report.whole_database.can_undo_instead = existing.id == copy.source.definition.id
     unbuilt_indexes = point.manifest.source.unbuilt_indexes
     report.whole_database.missing_indexes.extend(
         index.name for index in unbuilt_indexes if index.database == request.database
@@ -133,8 +133,8 @@ class _DatabaseCopy:
         self._point = point
         self._request = request
         self._attempt = attempt
-        self._source = point.open_database(request.database)
-        self._definition = self._source.definition
+        self.source = point.open_database(request.database)
+        self._definition = self.source.definition
         if self._definition.state == DatabaseState.DATABASE_STATE_IMPORTING:
             raise DatabaseIncomplete(database=request.database, snapshot_id=point.manifest.snapshot_id)
         self._hidden_name = format_hidden_name(attempt.job_id, attempt.number)
@@ -145,7 +145,6 @@ class _DatabaseCopy:
         # The record count and checksum of the segments read so far, by record cluster.
         self._tallies: dict[int, RecordTally] = {}
         self.record_count = count_records(self._definition)
-        self.source_definition = self._definition
         self.source_identity = get_identity(self._definition)
 
     async def fill_hidden_database(self) -> None:
@@ -262,7 +261,7 @@ class _DatabaseCopy:
         hit_failpoint("recovery.loading")
 
     async def _set_key_owners(self, index: IndexDefinition) -> None:
-        pages = self._source.read_key_owners(index.id)
+        pages = self.source.read_key_owners(index.id)
         # Send only the last owner of each key. The nodes reject an earlier one that no longer contains the key.
         with open_worksheet() as sheet:
             while (page := await asyncio.to_thread(next, pages, None)) is not None:

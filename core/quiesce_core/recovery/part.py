@@ -108,7 +108,7 @@ async def recover_part(
     point: RecoveryPoint,
     request: RecoverRequest,
     attempt: RecoveryAttempt,
-    continuous: ArchiveRepository | None = None,
+    other_repositories: Sequence[ArchiveRepository] = (),
 ) -> RecoveryReport:
     """Recover the selected classes and records from a recovery point into the live database.
 
@@ -146,7 +146,7 @@ async def recover_part(
         if attempt.closes_security:
             source = GuardedDatabase(source, find_security_classes(old_schema))
         await recovery.select_records(source)
-        guard = LatestGuard(client, point, request, attempt, lineage, continuous)
+        guard = LatestGuard(client, point, request, attempt, lineage, other_repositories)
         await guard.check_part(source, live, sheet, recovery.rules.graph)
         return await recovery.apply_tasks()
 

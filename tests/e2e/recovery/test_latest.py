@@ -34,9 +34,12 @@ def test_printed_commands_recover_the_later_writes_or_the_snapshot(shop: Shop) -
 
         def check_commands(mistake: str, *options: str) -> None:
             shop.run("console", "--database", "shop", "--yes", "-c", mistake)
-            answer = shop.try_run(*RECOVER, *options, "--yes")
+            connection = ("--coordinator", shop.cluster.coordinator_address)
+            answer = shop.try_run(*RECOVER, *connection, *options, "--yes")
             refused(answer, LatestLosesWrites)
             before, snapshot = map(shlex.split, re.findall(r"`quiesce (recover [^`]+)`", answer.error))
+            assert before[-len(options) - 2 :] == snapshot[-len(options) - 2 :] == [*options, *connection]
+            assert shop.run(*shlex.split(re.findall(r"`quiesce (history [^`]+)`", answer.error)[0]))
             assert "100 records" in shop.run(*snapshot, "--dry-run")
             assert "Recovered 500 records" in shop.run(*before, "--yes")
 
@@ -52,7 +55,7 @@ def test_printed_commands_recover_the_later_writes_or_the_snapshot(shop: Shop) -
         with pytest.raises(LatestLosesWrites):
             coordinator.recoveries.run("", "shop", replace=True).wait()
 
-        check_commands("DROP CLASS Item", "--class", "Item")
+        check_commands("DROP CLASS Item", "--class", "Item", "--where", "'a' = \"a\"" + " OR n = 1" * 300)
         check_commands("UPDATE Item SET n = -1", "--replace")
         check_commands("DROP DATABASE shop")
         assert "Recovered 100 records" in shop.run(*RECOVER, "--as", "copy", "--yes")

@@ -1,5 +1,6 @@
 """The client for recoveries, which bring all or part of a database from a backup into the running cluster."""
 
+import contextlib
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from datetime import datetime
 from pathlib import Path
@@ -8,22 +9,32 @@ from typing import Literal
 from quiesce import models
 from quiesce.client.coordinator.calls import stream_models
 from quiesce.client.coordinator.jobs import AsyncJobClient, AsyncJobHandle
-from quiesce.errors import InvalidRequest
+from quiesce.errors import InvalidRequest, LatestLosesWrites
 from quiesce.records import RID, arguments
 from quiesce.records.changes import parse_statement_id
 from quiesce.records.recovery_target import to_period_fields, to_target
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.conversion import to_enum_value
 from quiesce.rpc.method import Idempotency, RpcCall
+from quiesce.text import join_shell_words
 from quiesce.v1.changes_pb2 import StatementPeriod
 from quiesce.v1.jobs_pb2 import JOB_KIND_RECOVERY, JobProgress
 from quiesce.v1.recoveries_pb2 import UploadRequest
-from quiesce.v1.recovery_job_pb2 import ON_CONFLICT_UNSPECIFIED, OnConflict, RecoverySelection, UndoSelection
+from quiesce.v1.recovery_job_pb2 import (
+    ON_CONFLICT_OVERWRITE,
+    ON_CONFLICT_SKIP,
+    ON_CONFLICT_UNSPECIFIED,
+    OnConflict,
+    RecoverRequest,
+    RecoverySelection,
+    UndoSelection,
+)
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 
 # This prefix distinguishes the id of a recovery from all other job ids.
 RECOVERY_ID_PREFIX = "recovery-"
 ConflictRule = Literal["fail", "skip", "overwrite"]
+_CONFLICT_WORDS = {ON_CONFLICT_SKIP: "skip", ON_CONFLICT_OVERWRITE: "overwrite"}
 
 
 class AsyncRecoveries(AsyncJobClient):
@@ -251,6 +262,44 @@ class AsyncRecoveries(AsyncJobClient):
         """
         header = arguments.build_message(UploadRequest.Header, file_name=str(path), passphrase=passphrase)
         return stream_models(self._upload(path, rpc.Recoveries.Upload(header=header)), models.UploadResponse)
+
+    async def _follow_job(
+        self, call: RpcCall[JobProgress], running_job_id: str = ""
+    ) -> AsyncGenerator[models.JobProgress]:
+        """Also complete the commands in LatestLosesWrites. The job, with its request, arrives before its error."""
+        request = None
+        try:
+            async with contextlib.aclosing(super()._follow_job(call, running_job_id)) as updates:
+                async for update in updates:
+                    if update.job is not None:
+                        request = update.job.proto.recovery.request
+                    yield update
+        except LatestLosesWrites as error:
+            if request is not None:
+                error.fields["options"] = format_recovery_options(request)
+                error.args = (error.message(),)
+            raise
+
+
+def format_recovery_options(request: RecoverRequest) -> str:
+    """Return the options of `quiesce recover` that say what a request recovers, and how."""
+    selection = request.selection
+    words = ["--database", request.database]
+    for name in selection.classes:
+        words += ["--class", name]
+    if selection.where:
+        words += ["--where", selection.where]
+    for rid in map(RID.from_proto, selection.records):
+        words += ["--record", str(rid)]
+    if selection.with_links:
+        words += ["--with-links", str(selection.with_links)]
+    if request.on_conflict in _CONFLICT_WORDS:
+        words += ["--on-conflict", _CONFLICT_WORDS[request.on_conflict]]
+    if request.allow_steps:
+        words.append("--allow-steps")
+    if request.replace:
+        words.append("--replace")
+    return join_shell_words(words)
 
 
 def _to_statement_id(statement: int | str) -> int:

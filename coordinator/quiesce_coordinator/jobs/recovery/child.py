@@ -113,11 +113,11 @@ def _open_repository(source: RecoverySource) -> Repository:
     return open_repository(resolve_shared_repository(source.repository), expected=source.protection)
 
 
-def _describe_continuous(task: RecoveryTask) -> ArchiveRepository | None:
-    if (source := task.continuous) is None:
-        return None
-    is_elsewhere = source.repository != task.source.repository
-    return ArchiveRepository(source.name, partial(_open_repository, source) if is_elsewhere else None)
+def _list_other_repositories(task: RecoveryTask) -> list[ArchiveRepository]:
+    return [
+        ArchiveRepository(source.name, partial(_open_repository, source), source.name == task.continuous_name)
+        for source in task.other_sources
+    ]
 
 
 def _open_point(source: RecoverySource, request: RecoverRequest, attempt: RecoveryAttempt) -> RecoveryPoint:
@@ -196,7 +196,7 @@ async def _run_engine(task: RecoveryTask, job: Job, parent: Parent[JobProgress])
             if request.HasField("undo"):
                 return await undo_statement(client, point, request, attempt)
             recover = recover_part if request.HasField("selection") else recover_database
-            return await recover(client, point, request, attempt, _describe_continuous(task))
+            return await recover(client, point, request, attempt, _list_other_repositories(task))
 
 
 async def run_recovery(task: RecoveryTask, parent: Parent[JobProgress]) -> None:

@@ -30,8 +30,9 @@ class RecoveryTask(msgspec.Struct, frozen=True):
     job: bytes
     # The record id of the stored job, or None for a dry run.
     document: tuple[int, int] | None
-    # For `latest`: the repository of continuous backup, if there are several repositories.
-    continuous: RecoverySource | None = None
+    # For `latest`: the other configured repositories, and the name of the one to which continuous backup writes.
+    other_sources: list[RecoverySource] = []
+    continuous_name: str = ""
 
 
 def hide_record_values(job: Job, replacement: str) -> None:

@@ -108,7 +108,7 @@ class RecoveryProcesses:
             return
 
         is_partial = request.HasField("selection")
-        wanted = PointRequest(
+        point_request = PointRequest(
             snapshot_id,
             request.at if request.HasField("at") else None,
             request.source_cluster,
@@ -117,7 +117,7 @@ class RecoveryProcesses:
             lineage=lineage,
             follows_source=not is_partial,
         )
-        chosen = await self._statements.choose_point(repository, wanted)
+        chosen = await self._statements.choose_point(repository, point_request)
         manifest = chosen.snapshot
         point = chosen.point
         if point is not None:
@@ -154,7 +154,8 @@ class RecoveryProcesses:
                 source=source,
                 job=job.SerializeToString(),
                 document=None if document is None else document.parts,
-                continuous=await self._find_continuous_source(job.recovery.request),
+                other_sources=self._list_other_sources(job.recovery.request, source),
+                continuous_name=await self._find_continuous_name(job.recovery.request),
             )
             directory = resources.enter_context(self._scratch.allocate())
             deadline_s = time.monotonic() + RECOVERY_S
@@ -175,12 +176,18 @@ class RecoveryProcesses:
             except ChildFailed as failure:
                 raise RecoveryInterrupted(detail=failure) from failure
 
-    async def _find_continuous_source(self, request: RecoverRequest) -> RecoverySource | None:
-        """Return where else to look for the writes after `latest`. Only the child opens it, and only if it must."""
+    def _list_other_sources(self, request: RecoverRequest, source: RecoverySource) -> list[RecoverySource]:
+        """Return where else to look for the writes after `latest`. Only the child opens them, and only if it must."""
+        names = self._repositories.configured if request.protects_later_writes else ()
+        return [
+            RecoverySource(repository.address_with_profile, repository.expected_protection, name=repository.name)
+            for repository in map(self._repositories.get, names)
+            if repository.name != source.name
+        ]
+
+    async def _find_continuous_name(self, request: RecoverRequest) -> str:
         repository = await self._statements.find_archive_repository() if request.protects_later_writes else None
-        if repository is None:
-            return None
-        return RecoverySource(repository.address_with_profile, repository.expected_protection, name=repository.name)
+        return "" if repository is None else repository.name
 
     async def _check_undo_is_covered(self, request: RecoverRequest, result: Recovery) -> None:
         """Clear `can_undo_instead` in the result of a dry run, unless the archive has all changes since its point."""

@@ -1,150 +1,233 @@
-"""Reads the changes after a snapshot: first from the archive, and then from the cluster's change log.
+"""Reads the changes after a snapshot: from the archives of each cluster in the lineage, and then from the change log.
 
 Users recover right after a mistake, while the archive is still behind. The change log has the rest at once, and also
-if the archiver is paused or stuck. Only the change files after the snapshot are read, or their summaries. If continuous
-backup writes to another repository, that one is opened only for changes that the change log no longer has.
+if the archiver is paused or stuck. Only the change files after the snapshot are read, or their summaries. Another
+repository is opened only for changes that neither the snapshot's repository nor the change log has.
 """
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
-from quiesce.errors import ArchiveGap, ChangesDoNotFit, ChangesNotArchived
+from quiesce.errors import (
+    ArchiveGap,
+    ChangesDoNotFit,
+    ChangesNotArchived,
+    DamagedObject,
+    QuiesceError,
+    RepositoryUnusable,
+)
 from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.v1.changes_pb2 import Change
 from quiesce_core.repository import Repository
 from quiesce_core.repository.archive.archive import Archive
+from quiesce_core.repository.archive.coverage import compute_coverage
 from quiesce_core.repository.archive.search import scan_changes
-from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
+from quiesce_core.repository.archive.window import compute_window, get_snapshot_position
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.lineage import Lineage
+from quiesce_core.snapshot.manifest import Manifest
+
+REPOSITORY_ERRORS = (DamagedObject, RepositoryUnusable)
+_LOG_START = ChangePosition(0)
 
 
 class ArchiveRepository(NamedTuple):
-    """The repository to which continuous backup writes. `open` is None if that is the snapshot's repository."""
+    """A repository that may contain archives. `is_continuous` is true if continuous backup writes to it now."""
 
     name: str
-    open: Callable[[], Repository] | None
+    open: Callable[[], Repository]
+    is_continuous: bool = False
+
+
+class Gap(NamedTuple):
+    """Changes that were not read. `until` is None if they reach the present.
+
+    `cause` says why changes that continuous backup has recorded are unreadable. It is empty if none were recorded.
+    """
+
+    after: ChangePosition
+    until: ChangePosition | None
+    cause: str
+
+
+class Stretch(NamedTuple):
+    """The part of one cluster's log that leads from the snapshot to the live data.
+
+    `until` is None for the running cluster. Continuous backup is known to have recorded the changes after
+    `recorded_after`, even if no archive has them now.
+    """
+
+    cluster_id: str
+    after: ChangePosition
+    until: ChangePosition | None
+    recorded_after: ChangePosition | None = None
+
+
+def list_stretches(snapshot: Manifest, lineage: Lineage) -> list[Stretch]:
+    """Return one stretch for each cluster, from the snapshot's cluster to the running one."""
+    stretches = []
+    after = get_snapshot_position(snapshot)
+    for ancestor in reversed(lineage.ancestors[: lineage.cluster_ids.index(snapshot.cluster_id)]):
+        # The descendant never had what its ancestor wrote after they parted.
+        if takeover := ancestor.takeover:
+            stretches.append(Stretch(ancestor.cluster_id, after, takeover.position, takeover.position.previous()))
+        else:
+            stretches.append(Stretch(ancestor.cluster_id, after, ChangePosition(ancestor.index)))
+        after = _LOG_START
+    return [*stretches, Stretch(lineage.cluster_id, after, None)]
+
+
+def find_timeline_id(repository: Repository, cluster_id: str, snapshot: Manifest) -> str:
+    """Return the timeline in which a cluster continues the history of a snapshot."""
+    if cluster_id == snapshot.cluster_id:
+        return snapshot.timeline_id
+    return next((timeline.id for timeline in compute_window(repository).list_timelines(cluster_id)), cluster_id)
+
+
+class _OpenArchive:
+    """One cluster's archive in one repository. Each failed read shows better which parts of it are readable.
+
+    It assumes at first that there is no gap, because finding the gaps takes a request for each group of files.
+    """
+
+    def __init__(self, repository: ArchiveRepository, cluster_id: str, snapshot: Manifest) -> None:
+        # The bounds of the archived changes, and of each readable part of them.
+        self._start = _LOG_START
+        self._end: ChangePosition | None = None
+        self.readable: list[tuple[ChangePosition, ChangePosition]] = []
+        self._failure = f"repository {repository.name} cannot be read"
+        self._damaged_names: set[str] | None = None
+        with contextlib.suppress(ChangesDoNotFit, *REPOSITORY_ERRORS):
+            opened = repository.open()
+            self.archive = Archive(opened, find_timeline_id(opened, cluster_id, snapshot))
+            end = self.archive.read_end()
+            self._end = end.position if end else _LOG_START
+            self._failure = "the archive has a gap"
+            if end and cluster_id == snapshot.cluster_id:
+                with contextlib.suppress(ChangesNotArchived, DamagedObject):
+                    self.archive.check_base(snapshot)
+            self.readable = [(self._start, self._end)]
+
+    def explain_gap(self, after: ChangePosition) -> str:
+        """Return why the changes after a position were not read here, or "" if the archive never had them."""
+        return self._failure if self._end is None or self._start <= after < self._end else ""
+
+    def find_readable(self, error: QuiesceError) -> None:
+        """Correct `readable`, because reading a part of it has failed."""
+        damaged_names = set()
+        if isinstance(error, DamagedObject):
+            damaged_names.add(error.fields["object"])
+            self._failure = f"{error.fields['object']} is damaged"
+        if self._damaged_names is not None and damaged_names <= self._damaged_names:
+            self.readable = []  # the coverage would be as wrong as before
+            return
+        self._damaged_names = damaged_names.union(self._damaged_names or ())
+        coverage = compute_coverage(self.archive, self._damaged_names)
+        self.readable = [(span.after, span.until) for span in coverage.unbroken_spans]
+        # Unless retention has deleted its first files, the archive never had the changes before them.
+        if coverage.spans and not coverage.numbers.start:
+            self._start = coverage.spans[0].after
 
 
 class LaterChanges:
     """The changes that lead from a snapshot of this cluster, or of an ancestor, to the live data.
 
-    The attributes are valid after `read`.
-
-    Attributes:
-        archived_until: how far the snapshot's repository can replay them.
-        continued_until: how far they were read in the repository of continuous backup, if that was needed.
-        reaches_present: whether the newest changes of the cluster were read.
-        is_complete: whether all changes from the snapshot to the present were read.
-        has_unread: whether continuous backup has recorded changes that could not be read.
+    The first of `repositories` contains the snapshot. `visit` is called in a thread with each change and each gap, in
+    log order. Without `with_bodies`, a change may lack its bodies.
     """
 
     def __init__(
-        self, client: DaemonClient, point: RecoveryPoint, lineage: Lineage, continuous: ArchiveRepository | None
+        self,
+        snapshot: Manifest,
+        repositories: Sequence[ArchiveRepository],
+        visit: Callable[[Change | Gap], None],
+        *,
+        with_bodies: bool,
     ) -> None:
-        self._client = client
-        self._snapshot = point.snapshot
-        self._start = point.position
-        self._repository = point.repository
-        self._open_continuous = continuous.open if continuous else None
-        self._cluster_id = lineage.cluster_id
-        self._ancestor = next((one for one in lineage.ancestors if one.cluster_id == point.snapshot.cluster_id), None)
-        # Set if this cluster was promoted in place of the snapshot's cluster, whose history its change log continues.
-        self._takeover = self._ancestor.takeover if self._ancestor and self._ancestor is lineage.ancestors[0] else None
-        self._read_until = point.position
-        self._stops_at_gap = False
-        self.archived_until = point.position
-        self.continued_until: ChangePosition | None = None
-        self.reaches_present = False
-        self.is_complete = False
-        self.has_unread = False
+        self._snapshot = snapshot
+        self._repositories = repositories
+        self._visit = visit
+        self._with_bodies = with_bodies
 
-    async def read(self, visit: Callable[[Change], None], *, with_bodies: bool = False) -> None:
-        """Call `visit` in a thread with each change, in log order. Without `with_bodies`, it may lack its bodies.
+    async def read(self, client: DaemonClient, lineage: Lineage) -> None:
+        """Visit everything up to the present."""
+        *inherited, own = list_stretches(self._snapshot, lineage)
+        for stretch in inherited:
+            await asyncio.to_thread(self._read_archives, stretch, self._repositories)
 
-        Raises:
-            DamagedObject: the next change file is damaged.
-            RepositoryUnusable, RepositoryUnreachable: the repository of continuous backup is needed, but is unusable.
-        """
+        first, *others = self._repositories
+        repositories = [first, *(other for other in others if other.is_continuous)]
+        status = (await client.admin.get_change_log()).status
+        while True:
+            log_start = ChangePosition.from_message(status.complete_after) if status.enabled else None
+            if status.enabled:
+                own = own._replace(recorded_after=ChangePosition.from_message(status.enabled_at))
+            own = own._replace(after=await asyncio.to_thread(self._read_archives, own, repositories, log_start))
+            if not status.enabled:
+                return
+            # The change log may have been trimmed while the archives were read.
+            status = (await client.admin.get_change_log()).status
+            if status.enabled and ChangePosition.from_message(status.complete_after) <= own.after:
+                last = ChangePosition.from_message(status.last)
+                await self._read_change_log(client, lineage.cluster_id, own.after, last)
+                return
+
+    def _read_archives(
+        self, stretch: Stretch, repositories: Sequence[ArchiveRepository], log_start: ChangePosition | None = None
+    ) -> ChangePosition:
+        """Visit a stretch, and return where that has ended. The change log has everything after `log_start`."""
+        archives: list[_OpenArchive] = []
+        position = stretch.after
+        while stretch.until is None or position < stretch.until:
+            parts = [(archive, after, until) for archive in archives for after, until in archive.readable]
+            is_in_log = log_start is not None and log_start <= position
+            if part := next(((archive, until) for archive, after, until in parts if after <= position < until), None):
+                archive, until = part
+                position = self._read_part(archive, position, min(until, stretch.until or until))
+            elif is_in_log and archives:
+                break
+            elif len(archives) < len(repositories):
+                archives.append(_OpenArchive(repositories[len(archives)], stretch.cluster_id, self._snapshot))
+            else:
+                starts = [after for _, after, _ in parts if after > position]
+                gap_end = min(filter(None, [*starts, stretch.until, log_start]), default=None)
+                causes = [archive.explain_gap(position) for archive in archives]
+                if stretch.recorded_after and gap_end and stretch.recorded_after < gap_end:
+                    causes.append("no archive has them")
+                self._visit(Gap(position, gap_end, next(filter(None, causes), "")))
+                if gap_end is None:
+                    break
+                position = gap_end
+        return position
+
+    def _read_part(self, opened: _OpenArchive, after: ChangePosition, until: ChangePosition) -> ChangePosition:
+        """Visit the changes between two positions, and return the position that was reached."""
+        read = Archive.read_changes if self._with_bodies else scan_changes
         try:
-            await asyncio.to_thread(self._read_archive, self._repository, visit, with_bodies=with_bodies)
-        finally:
-            self.archived_until = self._read_until
-        if self._open_continuous is not None and not await self._is_rest_in_change_log():
-            repository = await asyncio.to_thread(self._open_continuous)
-            await asyncio.to_thread(self._read_archive, repository, visit, with_bodies=with_bodies)
-            if self._read_until > self.archived_until:
-                self.continued_until = self._read_until
-        self.has_unread = self._stops_at_gap
-        if self._ancestor is None or self._takeover is not None:
-            await self._read_change_log(visit)
-
-    def can_replay(self, position: ChangePosition) -> bool:
-        """Return whether a recovery can reach a change once it is archived. It cannot replay across a promotion."""
-        return self._takeover is None or position <= self._read_until
-
-    def is_beyond_gap(self, position: ChangePosition) -> bool:
-        """Return whether the archive of continuous backup has a gap between the snapshot and a change."""
-        is_own_gap = self._open_continuous is None or self.continued_until is not None
-        return self._stops_at_gap and is_own_gap and position > self._read_until
-
-    async def _is_rest_in_change_log(self) -> bool:
-        if self._ancestor is not None:
-            return False
-        status = (await self._client.admin.get_change_log()).status
-        return status.enabled and ChangePosition.from_message(status.complete_after) <= self._read_until
-
-    def _read_archive(self, repository: Repository, visit: Callable[[Change], None], *, with_bodies: bool) -> None:
-        archive = Archive(repository, self._snapshot.timeline_id)
-        end = archive.read_end()
-        if end is None:
-            return
-        until = end.position
-        if (ancestor := self._ancestor) is not None:
-            # This cluster never had what its ancestor wrote after they parted.
-            until = min(until, ancestor.takeover.position if ancestor.takeover else ChangePosition(ancestor.index))
-        if until <= self._read_until:
-            return
-
-        read = Archive.read_changes if with_bodies else scan_changes
-        try:
-            if self._read_until == self._start:
-                archive.check_base(self._snapshot)
-            with contextlib.closing(read(archive, self._read_until, until)) as changes:
+            with contextlib.closing(read(opened.archive, after, until)) as changes:
                 for change in changes:
-                    visit(_add_definition(archive, change))
-                    self._read_until = ChangePosition.from_message(change.position)
-        except ChangesNotArchived:
-            return  # the archive begins later
-        except ArchiveGap, ChangesDoNotFit:
-            self._stops_at_gap = True
-            return
-        self._read_until = until
-        self._stops_at_gap = False
+                    self._visit(_add_definition(opened.archive, change))
+                    after = ChangePosition.from_message(change.position)
+        except (ArchiveGap, ChangesNotArchived, DamagedObject) as error:
+            opened.find_readable(error)
+            return after
+        return until
 
-    async def _read_change_log(self, visit: Callable[[Change], None]) -> None:
-        status = (await self._client.admin.get_change_log()).status
-        if not status.enabled:
-            return
-        enabled_at = ChangePosition.from_message(status.enabled_at)
-        read_until = max(self._read_until, enabled_at) if self._takeover is None else enabled_at
-        # The log may have been trimmed beyond the end of what the archives could provide.
-        after = max(read_until, ChangePosition.from_message(status.complete_after))
-        last = ChangePosition.from_message(status.last)
+    async def _read_change_log(
+        self, client: DaemonClient, cluster_id: str, after: ChangePosition, last: ChangePosition
+    ) -> None:
         if after < last:
-            token = WatchToken(self._cluster_id, after)
-            async with contextlib.aclosing(self._client.admin.watch_all(token)) as responses:
+            async with contextlib.aclosing(client.admin.watch_all(WatchToken(cluster_id, after))) as responses:
                 async for response in responses:
-                    await asyncio.to_thread(_visit_all, response.changes, visit)
+                    await asyncio.to_thread(self._visit_all, response.changes)
                     if WatchToken.from_message(response.token).position >= last:
                         break
-        self.reaches_present = True
-        is_joined = self._read_until == (read_until if self._takeover is None else self._takeover.position)
-        is_trimmed = read_until < min(after, last)
-        self.is_complete = is_joined and not is_trimmed
-        self.has_unread = is_trimmed or (self._stops_at_gap and not is_joined)
+
+    def _visit_all(self, changes: Iterable[Change]) -> None:
+        for change in changes:
+            self._visit(change)
 
 
 def _add_definition(archive: Archive, change: Change) -> Change:
@@ -154,8 +237,3 @@ def _add_definition(archive: Archive, change: Change) -> Change:
     position = ChangePosition.from_message(change.position)
     [complete] = archive.read_changes(position.previous(), position, change.database_id)
     return complete
-
-
-def _visit_all(changes: Iterable[Change], visit: Callable[[Change], None]) -> None:
-    for change in changes:
-        visit(change)

@@ -1,30 +1,30 @@
-"""Raises LatestLosesWrites, with the commands that recover either the later writes or the snapshot alone."""
+"""Raises LatestLosesWrites if a recovery would lose later writes, or if unreadable changes may contain such writes."""
 
+import asyncio
 import shlex
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from typing import NoReturn
 
-from quiesce.errors import DamagedObject, LatestLosesWrites
+from quiesce.errors import LatestLosesWrites
 from quiesce.limits import GET_IDS
 from quiesce.records import RID
-from quiesce.records.changes import format_statement_id
 from quiesce.records.point_database import PointDatabase
 from quiesce.text import format_time
 from quiesce.v1.changes_pb2 import Change
 from quiesce.v1.databases_pb2 import Database
-from quiesce.v1.recovery_job_pb2 import ON_CONFLICT_OVERWRITE, ON_CONFLICT_SKIP, RecoverRequest
+from quiesce.v1.recovery_job_pb2 import RecoverRequest
 from quiesce_core.recovery.attempt import RecoveryAttempt
-from quiesce_core.recovery.latest.changes import ArchiveRepository, LaterChanges
+from quiesce_core.recovery.latest.advice import Adviser, format_repository_option
+from quiesce_core.recovery.latest.changes import ArchiveRepository, Gap, LaterChanges
 from quiesce_core.recovery.latest.losses import DatabaseLosses, Harm, PartLosses, Suspect
+from quiesce_core.recovery.latest.unread import UnreadWrites
 from quiesce_core.recovery.vertices import GraphSchema
 from quiesce_core.recovery.worksheet import Worksheet, batch_items
 from quiesce_core.recovery.writer import LiveDatabase
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
+from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.lineage import Lineage
-
-_CONFLICT_WORDS = {ON_CONFLICT_SKIP: "skip", ON_CONFLICT_OVERWRITE: "overwrite"}
-# gRPC truncates longer fields of an error, and a truncated command might select other records.
-_MAX_OPTIONS_BYTES = 450
 
 
 class LatestGuard:
@@ -37,27 +37,32 @@ class LatestGuard:
         request: RecoverRequest,
         attempt: RecoveryAttempt,
         lineage: Lineage,
-        continuous: ArchiveRepository | None,
+        other_repositories: Sequence[ArchiveRepository],
     ) -> None:
+        self._client = client
         self._snapshot = point.snapshot
         self._request = request
         self._attempt = attempt
-        self._changes = LaterChanges(client, point, lineage, continuous)
-        self._continuous = continuous
+        self._lineage = lineage
+        self._repositories = [ArchiveRepository(request.repository, lambda: point.repository), *other_repositories]
+        self._gaps: list[Gap] = []
         # Another cluster keeps its own writes. A run that has begun to write must be able to finish.
         self._applies = request.protects_later_writes and lineage.includes(point.snapshot) and not attempt.start_index
 
-    async def check_database(self, definition: Database) -> None:
+    async def check_database(self, source: PointDatabase, existing: Database | None) -> None:
         """Refuse to recover a whole database that was written after the snapshot."""
         if not self._applies:
             return
-        losses = DatabaseLosses(definition)
-        await self._read_changes(losses.visit)
+        losses = DatabaseLosses(source.definition)
+        unread = await self._read_changes(source, losses.visit)
         if losses.has_writes:
             suspect = losses.suspects.chosen
-            is_known = self._changes.reaches_present or (suspect is not None and suspect.harm is Harm.DROPPED)
-            raise self._build_error("records were inserted or updated after it", suspect if is_known else None)
-        self._refuse_unread()
+            is_known = self._reaches_present or (suspect is not None and suspect.harm is Harm.DROPPED)
+            await self._refuse("records were inserted or updated after it", suspect if is_known else None)
+        if unread.cause:
+            live = None if existing is None else LiveDatabase(self._client, CompiledSchema(existing), statement_id=0)
+            if await unread.may_affect_database(live):
+                await self._refuse(_describe_unread(unread))
 
     async def check_part(self, source: PointDatabase, live: LiveDatabase, sheet: Worksheet, graph: GraphSchema) -> None:
         """Refuse a partial recovery if a selected record was written, and is deleted or would be overwritten."""
@@ -66,82 +71,64 @@ class LatestGuard:
         losses = PartLosses(source, self._request)
         for rid in sheet.read_task_ids():
             losses.tasks.add(rid.cluster, [rid.position])
-        await self._read_changes(losses.visit, with_bodies=bool(self._request.selection.where))
+        unread = await self._read_changes(source, losses.visit, with_bodies=bool(self._request.selection.where))
 
         suspect = losses.suspects.chosen
-        if not self._changes.is_complete:
+        if self._gaps:
             # Records may also have been deleted by changes that were not read.
             for ids in batch_items(losses.list_remaining(), max_count=GET_IDS):
-                self._attempt.report_progress("changes")
+                self._report_progress()
                 if missing := await live.find_missing(ids):
-                    raise self._build_error(_describe_record(min(missing), "is now deleted"), None)
+                    await self._refuse(_describe_record(min(missing), "is now deleted"))
         for rid in losses.deleted:
-            raise self._build_error(_describe_record(rid, "is now deleted"), suspect)
-        for ids in batch_items(losses.list_overwritable(), max_count=GET_IDS):
-            self._attempt.report_progress("changes")
+            await self._refuse(_describe_record(rid, "is now deleted"), suspect)
+        for ids in batch_items(losses.list_overwritable(has_unread=bool(unread.cause)), max_count=GET_IDS):
+            self._report_progress()
             async for records in live.read_records(ids):
                 for rid, current in records.items():
                     task = sheet.find_task(rid)
                     if task is not None and task.selected and graph.list_differences(current, task.record):
                         detail = _describe_record(rid, "would be overwritten")
-                        raise self._build_error(detail, suspect if self._changes.reaches_present else None)
-        self._refuse_unread()
+                        await self._refuse(detail, suspect if self._reaches_present else None)
+        if unread.cause and await unread.may_affect_part(live, losses.list_class_clusters(live.schema), losses.tasks):
+            await self._refuse(_describe_unread(unread))
 
-    def _refuse_unread(self) -> None:
-        if self._changes.has_unread:
-            detail = "some changes after it cannot be checked, because no archive continues from it without a gap"
-            raise self._build_error(detail, None)
+    @property
+    def _reaches_present(self) -> bool:
+        return all(gap.until is not None for gap in self._gaps)
 
-    async def _read_changes(self, visit: Callable[[Change], None], *, with_bodies: bool = False) -> None:
-        def visit_and_report(change: Change) -> None:
-            self._attempt.report_progress("changes")
-            visit(change)
+    def _report_progress(self) -> None:
+        self._attempt.report_progress("changes")
 
-        try:
-            await self._changes.read(visit_and_report, with_bodies=with_bodies)
-        except DamagedObject as damage:
-            detail = f"the changes after it cannot be checked, because {damage.fields['object']} is damaged"
-            raise self._build_error(detail, None) from None
+    async def _read_changes(
+        self, source: PointDatabase, visit_change: Callable[[Change], None], *, with_bodies: bool = False
+    ) -> UnreadWrites:
+        unread = UnreadWrites(source, self._snapshot.log_position.index, self._report_progress)
 
-    def _build_error(self, detail: str, suspect: Suspect | None) -> LatestLosesWrites:
-        """Suggest the state before `suspect`, or else the last state that the archive has."""
-        request = self._request
-        snapshot_id = self._snapshot.snapshot_id
-        archived_until = self._changes.archived_until
-        repository = ["--repository", request.repository] if request.repository else []
-        continuous = ["--repository", self._continuous.name] if self._continuous else []
-        is_elsewhere = self._continuous is not None and self._continuous.open is not None
-        if suspect is not None and self._changes.is_beyond_gap(suspect.position):
-            suspect = None
-        statement = None if suspect is None else format_statement_id(suspect.statement_id)
-        if suspect is None:
-            state = "the last archived state"
-            # A policy's snapshot may contain only some databases, and then cannot be the base of a point in time.
-            base = [snapshot_id] if self._snapshot.complete else []
-            later = [*base, "--at", str(archived_until), *repository]
-            if is_elsewhere and (self._changes.continued_until or self._changes.has_unread):
-                later = ["--at", str(self._changes.continued_until or "end"), *continuous]
-        elif not self._changes.can_replay(suspect.position):
-            # The error suggests an undo instead.
-            state = f"statement {statement} of {format_time(suspect.time_ms)}"
-            later = []
-        else:
-            state = f"the state before statement {statement} of {format_time(suspect.time_ms)}"
-            later = ["--before", str(statement)]
-            # A newer statement reaches the repository of continuous backup first.
-            later += repository if suspect.position <= archived_until else continuous
-            if request.source_cluster:
-                later += ["--source-cluster", request.source_cluster]
-        return LatestLosesWrites(
-            snapshot_id=snapshot_id,
-            time=format_time(self._snapshot.log_position.time_ms),
-            database=request.database,
+        def visit(item: Change | Gap) -> None:
+            self._report_progress()
+            if isinstance(item, Gap):
+                self._gaps.append(item)
+                if item.cause:
+                    unread.add_gap(item.cause)
+            else:
+                visit_change(item)
+                unread.visit(item)
+
+        changes = LaterChanges(self._snapshot, self._repositories, visit, with_bodies=with_bodies)
+        await changes.read(self._client, self._lineage)
+        return unread
+
+    async def _refuse(self, detail: str, suspect: Suspect | None = None) -> NoReturn:
+        snapshot = self._snapshot
+        adviser = Adviser(snapshot, self._lineage, self._repositories, self._request.source_cluster)
+        raise LatestLosesWrites(
+            snapshot_id=snapshot.snapshot_id,
+            time=format_time(snapshot.log_position.time_ms),
+            database=self._request.database,
             detail=detail,
-            statement=statement,
-            state=state,
-            later=shlex.join(later),
-            snapshot=shlex.join([snapshot_id, *repository]),
-            options=_format_options(request),
+            snapshot=shlex.join([snapshot.snapshot_id, *format_repository_option(self._repositories[0])]),
+            **await asyncio.to_thread(adviser.suggest, suspect, self._gaps),
         )
 
 
@@ -149,23 +136,5 @@ def _describe_record(rid: RID, fate: str) -> str:
     return f"record {rid} was inserted or updated after it, and {fate}"
 
 
-def _format_options(request: RecoverRequest) -> str:
-    """Return the options of `quiesce recover` that follow `--database`, each preceded by a space."""
-    selection = request.selection
-    words: list[str] = []
-    for name in selection.classes:
-        words += ["--class", name]
-    if selection.where:
-        words += ["--where", selection.where]
-    for rid in map(RID.from_proto, selection.records):
-        words += ["--record", str(rid)]
-    if selection.with_links:
-        words += ["--with-links", str(selection.with_links)]
-    if request.on_conflict in _CONFLICT_WORDS:
-        words += ["--on-conflict", _CONFLICT_WORDS[request.on_conflict]]
-    if request.allow_steps:
-        words.append("--allow-steps")
-    if request.replace:
-        words.append("--replace")
-    text = "".join(f" {shlex.quote(word)}" for word in words)
-    return text if len(text.encode()) <= _MAX_OPTIONS_BYTES else " YOUR_OTHER_OPTIONS"
+def _describe_unread(unread: UnreadWrites) -> str:
+    return f"the selected data has changed, and some changes after it cannot be checked, because {unread.cause}"

@@ -25,7 +25,7 @@ from quiesce_core.recovery.hidden import is_hidden_name
 from quiesce_core.recovery.undo_ids import is_job_statement, is_recovery
 from quiesce_core.snapshot.pages import PAGE_POSITIONS
 
-_DELETED_KIND = 0
+DELETED_KIND = 0
 
 
 class RecordIdSet:
@@ -83,7 +83,7 @@ class _Rows:
         self.relinked: list[int] = []
         self.deleted: list[int] = []
         for position, kind, is_created in zip(columns.positions, columns.kinds, columns.created, strict=True):
-            if kind == _DELETED_KIND:
+            if kind == DELETED_KIND:
                 self.deleted.append(position)
             elif kind == LINK_CHANGE_KIND:
                 self.relinked.append(position)
@@ -92,7 +92,7 @@ class _Rows:
 
 
 def _deletes_records(change: Change) -> bool:
-    return any(_DELETED_KIND in columns.kinds for columns in change.clusters)
+    return any(DELETED_KIND in columns.kinds for columns in change.clusters)
 
 
 class Harm(IntEnum):
@@ -234,15 +234,21 @@ class PartLosses:
         self._unmatched = RecordIdSet()
         self._clusters: set[int] = set()
         self._follow_classes(source.definition)
+        self._snapshot_clusters = set(self._clusters)
 
     def list_remaining(self) -> Iterator[RID]:
         """Yield the selected records that were written, and not seen to be deleted."""
         return (rid for rid in self._written if self._is_selected(*rid.parts) and not self.deleted.contains(*rid.parts))
 
-    def list_overwritable(self) -> Iterator[RID]:
+    def list_overwritable(self, *, has_unread: bool) -> Iterator[RID]:
         """Yield the written records that the recovery may overwrite. A vertex would keep its newer edges."""
-        candidates = self._with_new_fields if self._overwrites else ()
-        return (rid for rid in candidates if self.tasks.contains(*rid.parts))
+        if self._overwrites:
+            yield from (rid for rid in self.tasks if has_unread or self._with_new_fields.contains(*rid.parts))
+
+    def list_class_clusters(self, live: Schema) -> set[int]:
+        """Return the record clusters that the selected classes had in the snapshot, or have now."""
+        self._follow_classes(live.definition)
+        return self._snapshot_clusters | self._clusters
 
     def visit(self, change: Change) -> None:
         """Process the next change."""
@@ -260,7 +266,8 @@ class PartLosses:
 
         for cluster, rows in rows_by_cluster.items():
             if selected := [position for position in rows.deleted if self._is_selected(cluster, position)]:
-                lost = self.deleted.add(cluster, (one for one in selected if self._written.contains(cluster, one)))
+                written = (position for position in selected if self._written.contains(cluster, position))
+                lost = self.deleted.add(cluster, written)
                 self.suspects.add_deletion(change, lost)
         if is_job_statement(change.statement_id):
             for cluster, rows in rows_by_cluster.items():
@@ -297,7 +304,8 @@ class PartLosses:
             if cluster in self._clusters or cluster in task_clusters:
                 written = self._written.list_positions(cluster)
                 existing = (position for position in written if not self.deleted.contains(cluster, position))
-                lost = self.deleted.add(cluster, (one for one in existing if self._is_selected(cluster, one)))
+                selected = (position for position in existing if self._is_selected(cluster, position))
+                lost = self.deleted.add(cluster, selected)
                 self.suspects.add_deletion(change, lost, Harm.DROPPED if lost else Harm.DESTROYED)
             self._clusters.discard(cluster)
         self._follow_classes(change.schema.definition)
@@ -342,7 +350,7 @@ class _Condition:
                 cluster=cluster, position=position, version=version, kind=RecordKind.ValueType(kind), body=body
             )
             for position, version, kind, body in rows
-            if kind not in (_DELETED_KIND, LINK_CHANGE_KIND)
+            if kind not in (DELETED_KIND, LINK_CHANGE_KIND)
         }
         if not self._records:
             return []

@@ -1,6 +1,8 @@
 """The policy `nightly` writes to `default`, while continuous backup writes to `offsite`."""
 
 import asyncio
+import re
+import subprocess
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
@@ -15,6 +17,7 @@ from quiesce.errors import (
     RepositoryUnreachable,
     UnknownRepository,
 )
+from quiesce.text import escape_to_single_line
 from quiesce.v1.databases_pb2 import SchemaChange
 from quiesce.v1.recovery_job_pb2 import Recovery
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
@@ -88,9 +91,58 @@ def test_latest_is_checked_against_the_other_archive(tmp_path: Path, is_trimmed:
 
         with (
             mock.patch.object(child, "open_repository", open_default),
-            pytest.raises(RepositoryUnreachable if is_trimmed else LatestLosesWrites),
+            pytest.raises(LatestLosesWrites, match="offsite cannot be read" if is_trimmed else "is now deleted"),
         ):
             await recover(site, policy="nightly", classes=["Item"])
+
+    run_scenario(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("writer", ["ancestor", "restored"])
+def test_restored_cluster_checks_the_snapshot_of_its_ancestor(tmp_path: Path, writer: str) -> None:
+    async def scenario(original: Site) -> None:
+        await original.stop()
+        site = Site(tmp_path / "restored", {name: str(tmp_path / name) for name in ("default", "offsite")})
+        await site.await_restore()
+        try:
+            source = {"at": "end"} if writer == "ancestor" else {"repository": "default", "at": "end"}
+            await site.coordinator.snapshots.restore("latest", members=site.members, **source)
+            await site.finish_restore()
+            if writer == "restored":
+                await site.coordinator.policies.update("live", paused=False)
+                await asyncio.sleep(1)
+                await (await site.coordinator.backups.create(policy="live")).wait()
+                await site.client.raw.write("shop", [entries.create("Item")] * 4)
+            await site.client.raw.alter_schema("shop", [SchemaChange(drop_class="Item")])
+            if writer == "restored":
+                await wait_for_archive(site)
+                site.cluster.apply(trim(site.cluster.replica.state.store.state.position))
+            for options in ({"classes": ["Item"]}, {"replace": True}):
+                with pytest.raises(LatestLosesWrites) as refusal:
+                    await recover(site, policy="nightly", **options)
+                *snapshot_id, option, value, _, repository = refusal.value.fields["later"].split()
+                at = value if option == "--at" else RecoveryTarget(before_statement=int(value, 16))
+                job = await site.coordinator.recoveries.run(
+                    "".join(snapshot_id), "shop", at=at, repository=repository, dry_run=True, **options
+                )
+                assert (await job.wait()).recovery.report.records == 5
+        finally:
+            await site.stop()
+
+    run_scenario(tmp_path, scenario)
+
+
+def test_shell_reads_a_long_selection_as_it_was_given(tmp_path: Path) -> None:
+    where = "`a b` IS NULL\n\tOR name = 'Zoë\\'s $HOME'" + " OR n = 1" * 400
+
+    async def scenario(site: Site) -> None:
+        await site.client.raw.alter_schema("shop", [SchemaChange(drop_class="Item")])
+        with pytest.raises(LatestLosesWrites) as refusal:
+            await recover(site, classes=["Item"], where=where)
+        before, snapshot = re.findall(r"`quiesce recover ([^`]+)`", escape_to_single_line(str(refusal.value)))
+        for command in (before, snapshot):
+            words = subprocess.check_output(["bash", "-c", f"printf '%s\\0' {command}"]).decode().split("\0")  # noqa: ASYNC221
+            assert words[-7:-1] == ["--database", "shop", "--class", "Item", "--where", where]
 
     run_scenario(tmp_path, scenario)
 

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from quiesce.client.coordinator.recoveries import format_recovery_options
 from quiesce.errors import LatestLosesWrites, RecordsConflict
 from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.v1.recovery_job_pb2 import RecoverRequest, RecoveryReport
@@ -45,7 +46,7 @@ def refuse(site: ArchivedSite, point: RecoveryPoint, **fields: Any) -> LatestLos
     with pytest.raises(LatestLosesWrites) as refusal:
         recover(site, point, **fields)
     assert site.position == before
-    return refusal.value
+    return refusal.value.with_fields(options=format_recovery_options(RecoverRequest(database=NAME, **fields)))
 
 
 def find_suspect(site: ArchivedSite, point: RecoveryPoint, **fields: Any) -> int:
@@ -178,15 +179,78 @@ def test_promoted_standby_without_a_snapshot(site: ArchivedSite, latest: Recover
     assert commands[0][:2] == ["--before", format_statement_id(deletion)]
 
 
-def test_damaged_archive_is_no_proof(site: ArchivedSite, latest: RecoveryPoint) -> None:
+def lose_changes(site: ArchivedSite, how: str) -> None:
+    """Make the changes since the last flush unreadable."""
+    if how != "trimmed":
+        site.flush(gap="the bucket was unreachable" if how == "gap" else "")
+    if how == "damaged":
+        number = site.archive.find_last_number()
+        site.repository.objects.replace(site.archive.format_name(number), b"damaged")
+    site.replica.apply_ok(trim(site.position))
+
+
+@pytest.mark.parametrize("how", ["gap", "damaged", "trimmed"])
+def test_unreadable_changes_count_only_if_the_selection_may_be_affected(
+    site: ArchivedSite, latest: RecoveryPoint, how: str
+) -> None:
+    site.flush()
+    site.cluster.run_with_client(lambda client: client.raw.create_database("other"))
+    lose_changes(site, how)
+    site.sql("DELETE FROM Item WHERE price = 1", f"DELETE VERTEX {ADA}", f"DELETE VERTEX {BOB}")
+    assert recover(site, latest, replace=True, dry_run=True)
+    assert recover(site, latest, **ITEMS, **OVERWRITE, dry_run=True).records == 1
+    # A drop does not record whether the records were still those of the snapshot.
+    site.sql("DROP CLASS Item")
+    assert "cannot be checked" in refuse(site, latest, **ITEMS).message()
+    assert recover(site, latest, selection={"classes": ["Person"]}).part.put_back == 3
+
+
+@pytest.mark.parametrize(
+    ("unread", "later"),
+    [
+        (["UPDATE Item SET price = 2"], ["DELETE FROM Item"]),
+        (["UPDATE Item SET price = 2"], []),
+        (["INSERT INTO Item SET price = 2"], ["DELETE FROM Item WHERE price = 2"]),
+        (["CREATE CLASS Toy EXTENDS Item", "INSERT INTO Toy SET price = 3", "DROP CLASS Toy"], []),
+        (["CREATE CLASS Toy EXTENDS Item", "INSERT INTO Toy SET price = 3", "DROP CLASS Toy"], ["CREATE CLASS Log"]),
+    ],
+)
+def test_unreadable_writes_are_found(
+    site: ArchivedSite, latest: RecoveryPoint, unread: list[str], later: list[str]
+) -> None:
+    site.flush()
+    site.sql(*unread)
+    lose_changes(site, "gap")
+    site.sql(*later)
+    refuse(site, latest, **ITEMS, **OVERWRITE)
+    refuse(site, latest, replace=True)
+
+
+def test_drop_before_a_gap_is_proof(site: ArchivedSite, latest: RecoveryPoint) -> None:
+    site.sql("DROP CLASS Item")
+    site.flush()
+    site.sql(f"UPDATE {CY} SET age = 1")
+    lose_changes(site, "gap")
+    assert recover(site, latest, **ITEMS).records == 2
+
+
+def test_change_log_replaces_a_damaged_file(site: ArchivedSite, latest: RecoveryPoint) -> None:
     for _ in range(3):
         site.sql("INSERT INTO Item SET price = 9")
         site.flush()
     site.repository.objects.replace(site.archive.format_name(2), b"damaged")
-    assert "is damaged" in refuse(site, latest, **ITEMS).message()
+    assert recover(site, latest, **ITEMS).records == 0
+    site.sql("DELETE FROM Item WHERE price = 9")
+    assert "is now deleted" in refuse(site, latest, **ITEMS).message()
 
 
-def test_long_selection_is_not_truncated(site: ArchivedSite, latest: RecoveryPoint) -> None:
-    site.sql(f"UPDATE {CY} SET age = 1", f"DELETE VERTEX {CY}")
-    error = refuse(site, latest, selection={"records": [CY.to_proto()] * 100})
-    assert [command[-1] for command in list_commands(error)] == ["YOUR_OTHER_OPTIONS"] * 2
+def test_promoted_standby_reads_its_own_archive(site: ArchivedSite, latest: RecoveryPoint) -> None:
+    site.fail_over()
+    lineage = Lineage("c1", "c1").derive_descendant("c2", 0)
+    site.cluster.lineage = lineage.advance_ancestor(site.replica.state.store.state.replication)
+    site.sql("INSERT INTO Item SET price = 9")
+    drop = site.run("DROP CLASS Item")
+    site.flush()
+    site.replica.apply_ok(trim(site.position))
+    assert find_suspect(site, latest, **ITEMS) == drop
+    assert recover(site, latest, selection={"classes": ["Person"]}).records == 0
