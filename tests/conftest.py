@@ -14,7 +14,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
 from dev.harness.paths import ROOT
-from quiesce_core.repository.storage.protection import ACCOUNTS_KEY_VARIABLE
+from quiesce_core.repository.storage.protection import ACCOUNTS_KEY_COPY_VARIABLE, ACCOUNTS_KEY_VARIABLE
 from tests.support.graph_export import write_graph_export
 from tests.support.sampling import EXHAUSTIVE, examples
 
@@ -69,6 +69,7 @@ def _without_accounts_key() -> Iterator[None]:
     """A test that runs `quiesce up` in this process must not make later tests back up users."""
     yield
     os.environ.pop(ACCOUNTS_KEY_VARIABLE, None)
+    os.environ.pop(ACCOUNTS_KEY_COPY_VARIABLE, None)
 
 
 def pytest_collection() -> None:

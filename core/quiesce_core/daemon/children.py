@@ -43,7 +43,12 @@ from quiesce_core.daemon.child_protocol import (
 )
 from quiesce_core.daemon.fork_server import ForkedChild, fork_server
 from quiesce_core.daemon.process import NOTIFY_SOCKET, log_event
-from quiesce_core.repository.storage.protection import ACCOUNTS_KEY_VARIABLE, KEY_FILE_VARIABLE, PLAIN_VARIABLE
+from quiesce_core.repository.storage.protection import (
+    ACCOUNTS_KEY_COPY_VARIABLE,
+    ACCOUNTS_KEY_VARIABLE,
+    KEY_FILE_VARIABLE,
+    PLAIN_VARIABLE,
+)
 from quiesce_core.server.daemon_certificate import (
     CERTIFICATES_VARIABLE,
     CLOSES_SECURITY_VARIABLE,
@@ -73,6 +78,7 @@ _INHERITED_VARIABLES = frozenset(
         KEY_FILE_VARIABLE,
         PLAIN_VARIABLE,
         ACCOUNTS_KEY_VARIABLE,
+        ACCOUNTS_KEY_COPY_VARIABLE,
         CERTIFICATES_VARIABLE,
         INSECURE_VARIABLE,
         failpoints.ENVIRONMENT,

@@ -20,6 +20,8 @@ KEY_FILE_VARIABLE = "QUIESCE_KEY_FILE"
 PLAIN_VARIABLE = "QUIESCE_PLAIN_REPOSITORIES"
 # The file whose key encrypts the users in an unencrypted repository: see keys/accounts_key.py.
 ACCOUNTS_KEY_VARIABLE = "QUIESCE_ACCOUNTS_KEY_FILE"
+# The copy of that file in the cluster directory. Only `quiesce up` sets this, for its daemons.
+ACCOUNTS_KEY_COPY_VARIABLE = "QUIESCE_ACCOUNTS_KEY_COPY"
 
 
 class Protection(NamedTuple):

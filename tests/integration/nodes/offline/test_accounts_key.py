@@ -1,19 +1,23 @@
 """Under `quiesce up`, an unencrypted repository stores users with the accounts key, which only they need."""
 
+import asyncio
 import json
 import os
 import stat
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
 from dev.harness.archives import read_plain_text
+from dev.harness.waiting import async_until
 from quiesce.errors import DamagedObject, FileUnusable
 from quiesce.internal.v1.peer_pb2 import Account
 from quiesce.v1.changes_pb2 import AccountChange
 from quiesce.v1.node_pb2 import ClusterLevel
+from quiesce_cli.terminal.commands.cluster import up
 from quiesce_cli.terminal.main import run
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive.archive import Archive
@@ -27,7 +31,7 @@ from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.repository import get_user_table_name
 from quiesce_core.repository.snapshots.users import read_user_table
 from quiesce_core.repository.storage import storage
-from quiesce_core.repository.storage.protection import ACCOUNTS_KEY_VARIABLE
+from quiesce_core.repository.storage.protection import ACCOUNTS_KEY_COPY_VARIABLE, ACCOUNTS_KEY_VARIABLE
 from quiesce_core.snapshot.containers import compute_digest
 from quiesce_core.snapshot.manifest import encode_manifest
 from quiesce_node.levels import LEVEL
@@ -54,9 +58,15 @@ def key_file(tmp_path, monkeypatch):
 
 
 @pytest.fixture
-def source(tmp_path):
+def key_copy(tmp_path):
+    (tmp_path / "cluster").mkdir()
+    return tmp_path / "cluster/accounts.key"
+
+
+@pytest.fixture
+def source(tmp_path, key_copy):
     """After the snapshot `s1`, a record and the user `later` are created, and the user `revoked` loses its token."""
-    enable_accounts_key()
+    enable_accounts_key(key_copy.parent)
     with closing(ArchivedReplica(tmp_path)) as source:
         source.apply_ok(command(raise_level=ClusterLevel(level=LEVEL, version="test")))
         source.apply_ok(new_database(), alter(new_class("A")), create_user("web"), create_user("revoked"))
@@ -75,6 +85,7 @@ def restore(tmp_path, capsys):
     def restore(repository, *options):
         # The command does not run under `quiesce up`.
         os.environ.pop(ACCOUNTS_KEY_VARIABLE, None)
+        os.environ.pop(ACCOUNTS_KEY_COPY_VARIABLE, None)
         arguments = [f"--repository={repository.location}", f"--data={tmp_path}/new", "--nodes=1", "--output=json"]
         assert run(["restore", *(options or ["--at=end"]), *arguments]) == 0
         return read_accounts(tmp_path / "new/node-1"), json.loads(capsys.readouterr().out.splitlines()[-1])
@@ -117,7 +128,8 @@ def test_later_revocation_stays_in_force(source, restore):
 
 
 @pytest.mark.parametrize("content", [None, "QK-damaged", generate_key()], ids=["lost", "damaged", "wrong"])
-def test_records_need_no_key(source, restore, key_file, tmp_path, content):
+def test_records_need_no_key(source, restore, key_file, key_copy, tmp_path, content):
+    key_copy.unlink()
     key_file.unlink()
     if content is not None:
         key_file.write_text(content)
@@ -134,7 +146,39 @@ def test_records_need_no_key(source, restore, key_file, tmp_path, content):
     assert f"{key_file} lacks their key" in result["left_out"][0]
 
 
-def test_backup_continues_without_the_key(source, restore, key_file):
+@pytest.mark.parametrize("content", [None, generate_key()], ids=["lost", "replaced"])
+def test_users_survive_the_loss_of_the_key_file(source, restore, key_file, key_copy, content):
+    key_file.unlink()
+    if content is not None:
+        key_file.write_text(content)
+    source.apply_ok(create_user("meanwhile"))
+    source.write_file()
+    assert source.back_up("s2").user_table.user_count == 4
+
+    assert f"added from {key_copy}" in enable_accounts_key(key_copy.parent)
+    assert key_file.read_text() == key_copy.read_text()
+    assert restore(source.repository, "s1", "--at=end")[0] == get_accounts(source)
+
+
+async def test_up_reports_and_repairs_key_files_while_it_runs(key_file, key_copy, monkeypatch):
+    monkeypatch.setattr(up, "SLOW_POLL_S", 0.01)
+    enable_accounts_key(key_copy.parent)
+    key = key_file.read_text()
+    messages = []
+    watcher = asyncio.create_task(up.watch_accounts_key(Mock(print_message=messages.append)))
+    key_copy.unlink()
+    await async_until(key_copy.exists)
+    key_file.write_text("QK-damaged")
+    await async_until(lambda: messages)
+    key_file.unlink()
+    await async_until(lambda: "added from" in messages[-1])
+    watcher.cancel()
+    assert key_file.read_text() == key
+    assert [message.startswith("Warning: a restore may not") for message in messages] == [True, False]
+
+
+def test_records_are_backed_up_while_both_key_files_are_missing(source, restore, key_file, key_copy):
+    key_copy.unlink()
     saved = key_file.rename(key_file.with_name("saved"))
     source.apply_ok(create_user("unprotected"))
     source.write_file()
@@ -153,7 +197,8 @@ def test_file_can_hold_several_keys(source, restore, key_file):
     key_file.write_text(f"{new_key}\n{old_key}")
     source.apply_ok(create_user("newest"))
     source.write_file()
-    assert restore(source.repository)[0] == get_accounts(source)
+    assert source.back_up("s2").user_table.key_id != source.repository.read_manifest("s1").user_table.key_id
+    assert restore(source.repository, "s1", "--at=end")[0] == get_accounts(source)
 
 
 def test_later_snapshot_with_an_unknown_key_does_not_prevent_a_restore(source, restore, key_file):
@@ -169,12 +214,13 @@ def test_key_file_alone_does_not_change_backups(source):
     assert source.back_up("s2").user_table is None
 
 
-def test_table_is_repaired_and_collected_without_the_key(source, key_file, tmp_path):
+def test_table_is_repaired_and_collected_without_the_key(source, key_file, key_copy, tmp_path):
     repository = source.repository
     table = repository.read_manifest("s1").user_table
     later_table = source.back_up("s2").user_table
     assert source.back_up("s3").user_table == later_table != table
     key_file.unlink()
+    key_copy.unlink()
     copy = copy_all(repository, open_repository(tmp_path / "plain", create=True))
 
     path = Path(repository.location, get_user_table_name(table))
@@ -220,21 +266,22 @@ def test_encrypted_copy_omits_the_table_while_a_rollback_is_possible(source, enc
     assert encrypted.adapt_manifest(held).user_table is None
 
 
-def test_key_is_private_and_created_once(key_file):
-    assert enable_accounts_key()
+def test_key_is_private_and_created_once(key_file, key_copy):
+    assert "does not open the users in any earlier backups" in enable_accounts_key(key_copy.parent)
     content = key_file.read_bytes()
-    assert not enable_accounts_key()
-    assert (get_accounts_key_path(), key_file.read_bytes()) == (key_file, content)
-    assert [stat.S_IMODE(path.stat().st_mode) for path in (key_file, key_file.parent)] == [0o600, 0o700]
+    assert not enable_accounts_key(key_copy.parent)
+    assert (get_accounts_key_path(), key_file.read_bytes(), key_copy.read_bytes()) == (key_file, content, content)
+    modes = [stat.S_IMODE(path.stat().st_mode) for path in (key_file, key_copy, key_file.parent)]
+    assert modes == [0o600, 0o600, 0o700]
 
 
 @pytest.mark.parametrize("content", ["", "a guessable passphrase", None], ids=["empty", "passphrase", "dangling link"])
-def test_invalid_key_file_is_not_replaced(key_file, content):
+def test_invalid_key_file_is_not_replaced(key_file, key_copy, content):
     key_file.parent.mkdir(parents=True)
     if content is None:
         key_file.symlink_to("unmounted")
     else:
         key_file.write_text(content)
-    with pytest.raises(FileUnusable, match="Repair it, or delete it"):
-        enable_accounts_key()
+    with pytest.raises(FileUnusable, match="Repair it, or move it away"):
+        enable_accounts_key(key_copy.parent)
     assert not read_accounts_keys()

@@ -2,7 +2,7 @@
 
 In the cluster directory, `cluster.json` stores the layout: the addresses and repositories. `node-<id>/` contains a
 node's data, `certs/` the certificates, and `logs/` the daemons' output. `repository/` is the default location for
-snapshots. `quiesce restore --data` creates a directory with the same structure.
+snapshots, and `accounts.key` a copy of the accounts key. `quiesce restore --data` creates such a directory too.
 
 The command also creates an administrator and saves a token in a context, so that the user's other commands and
 applications can use the cluster immediately. It serves the status page itself, with that token for login codes.
@@ -27,11 +27,12 @@ from quiesce.addresses import join_address, split_address, to_client_address, to
 from quiesce.client import AsyncClient
 from quiesce.client.admin import to_status_protos
 from quiesce.contexts import LOCAL, ClusterContext, read_contexts, read_unselected_context
-from quiesce.durations import POLL_S, QUICK_TIMEOUT_S
+from quiesce.durations import POLL_S, QUICK_TIMEOUT_S, SLOW_POLL_S
 from quiesce.errors import (
     AddressInUse,
     AwaitingReplacement,
     DirectoryInUse,
+    FileUnusable,
     InvalidConfiguration,
     NodeRepairing,
     PeersUnreachable,
@@ -58,8 +59,8 @@ from quiesce_cli.terminal.target import resolve_addresses
 from quiesce_core.base.leases import find_drain_lease, is_in_service
 from quiesce_core.base.network import list_listener_hosts
 from quiesce_core.base.paths import parse_named_repositories
-from quiesce_core.base.waiting import poll_until
-from quiesce_core.repository.keys.accounts_key import enable_accounts_key, get_accounts_key_path
+from quiesce_core.base.waiting import poll_until, run_periodically, run_until_first_completes
+from quiesce_core.repository.keys.accounts_key import enable_accounts_key, synchronize_key_files
 from quiesce_core.repository.storage.storage import check_repository_user
 from quiesce_core.server.daemon_certificate import AUTHORITY, allow_plain_text, get_daemon_credentials, use_certificates
 from quiesce_core.server.server import open_listening_socket
@@ -177,11 +178,8 @@ def start_local_cluster(
             check_addresses_free(layout, metrics_port)
         if layout != existing_layout:
             write_layout(data, layout)
-        if enable_accounts_key():
-            output.print_message(
-                f"Created {get_accounts_key_path()}. From the next snapshot on, backups include the users, and a "
-                "restore needs this key to bring them back."
-            )
+        if message := enable_accounts_key(data):
+            output.print_message(message)
         if insecure:
             allow_plain_text()
         certificates = None if insecure else _issue_certificates(data / _CERTIFICATES_DIRECTORY, layout)
@@ -277,12 +275,29 @@ async def _run_cluster(
     for signal_number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(signal_number, handle_signal)
     try:
-        await processes.run()
+        await run_until_first_completes(processes.run(), watch_accounts_key(output))
     finally:
         page.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await page
     output.print_message("All processes have stopped.")
+
+
+async def watch_accounts_key(output: Output) -> None:
+    """Bring back a lost accounts key while one of its two files still has it, and report each problem once."""
+    last_message = ""
+
+    async def check_files() -> None:
+        nonlocal last_message
+        try:
+            message = await asyncio.to_thread(synchronize_key_files)
+        except FileUnusable as error:
+            message = f"Warning: a restore may not be able to bring back the users. {error.message()}"
+        if message not in ("", last_message):
+            output.print_message(message)
+        last_message = message
+
+    await run_periodically(check_files, SLOW_POLL_S)
 
 
 def _connect_nodes(layout: ClusterLayout, timeout_s: float) -> AsyncClient:
