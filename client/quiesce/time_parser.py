@@ -94,11 +94,15 @@ _CLOCK_FORMS = (
     _compile(rf"T{_HOUR}(?!-\d{{1,3}}\b(?!:)){_ZONE}"),
     _compile(rf"(?:{_SEPARATOR}{_HOUR})?(?= |$){_ZONE}"),
 )
+# `9:00-10:00`, and `9-10` after a word such as `yesterday`.
+_CLOCK_RANGE = _compile(r",?(?: at)? (\d\d?)(?::(\d\d))?-(\d\d?)(?::(\d\d))?")
+# The first word before the time of day in the output of `date`, in any language.
+_DATE_WORD = re.compile(r"[^\W\d_]+(?=.*\d:\d\d:\d\d)")
 # In ISO 8601, `T10-05` is ten o'clock at the offset -05:00.
 _HOUR_WITH_OFFSET = _compile(r"T\d\d-(?:0\d|1[0-2])")
 _ISO_BASIC_WITH_OFFSET = _compile(r"\d{8}T[\d.,]+-\d\d:?(?:00|30|45)")
 _OFFSET = _compile(r"([+-])(\d\d?):?(\d\d)?(?::(\d\d))?")
-_ABBREVIATION = re.compile(r"[A-Z]{3,5}|[a-z]{3,5}")
+_ABBREVIATION = re.compile(r"[A-Z]{3,5}|[a-z]{3,5}|ChST")
 
 
 class UnrecognizedTime(ValueError):
@@ -191,7 +195,12 @@ def _parse_relative(amounts: str, sign: int, now: datetime, zone: tzinfo | None)
 
 
 def _parse_absolute(text: str, now: datetime, user_zone: tzinfo | None) -> datetime:
+    _check_language(text)
     day_fields, rest = _split_day(text)
+    if _may_be_range(rest, has_day_word="word" in day_fields):
+        raise ValueError(
+            "is ambiguous, because it can be a range. Write one time as hh:mm, and a space before an offset"
+        )
     if _HOUR_WITH_OFFSET.fullmatch(rest):
         raise ValueError(f"is ambiguous, because `{rest[3:]}` can be the minutes or a UTC offset. Write hh:mm")
     match = next(filter(None, (form.fullmatch(rest) for form in _CLOCK_FORMS)), None)
@@ -256,6 +265,28 @@ def _split_day(text: str) -> tuple[dict[str, str], str]:
     if weekday or not re.match(r"[0-9]{1,2}(?::| ?[apAP]\.?[mM])", clock):
         raise UnrecognizedTime
     return {"word": word}, f" {clock}"
+
+
+def _check_language(text: str) -> None:
+    """Explain why the output of `date` in another locale is refused. Its names collide: `mar` can be Tuesday."""
+    word = _DATE_WORD.search(text)
+    if word is None or (word.start() and word[0].isascii()):
+        return
+    if not re.fullmatch(_match_names((*_WEEKDAYS, *_MONTHS, *_DAY_WORDS)), word[0].lower()):
+        raise ValueError(
+            f"is not a time, because `{word[0]}` is not the English name of a day or a month. Write YYYY-MM-DD hh:mm, "
+            "or use `date -Iseconds`"
+        )
+
+
+def _may_be_range(clock: str, *, has_day_word: bool) -> bool:
+    """Return whether the part after a hyphen could be a later time of day, instead of a UTC offset or the minutes."""
+    match = _CLOCK_RANGE.fullmatch(clock)
+    # After a date, `10-15` is the form of file names.
+    if match is None or not (match[2] or has_day_word):
+        return False
+    hour, minute, end_hour, end_minute = map(int, match.groups("0"))
+    return (hour, minute) < (end_hour, end_minute) <= (24, 0)
 
 
 def _may_be_name_suffix(clock: re.Match[str]) -> bool:
@@ -376,7 +407,7 @@ def _list_abbreviated_zones(wall_time: datetime, abbreviation: str, user_zone: t
     if not moments:
         seasons = [wall_time.replace(month=month, day=1) for month in (1, 7)]
         for zone in _load_all_zones():
-            if abbreviation in map(zone.tzname, (wall_time, *seasons)):
+            if any((zone.tzname(moment) or "").upper() == abbreviation for moment in (wall_time, *seasons)):
                 # People also write `CET` or `EST` for the summer time of such a zone.
                 is_summer = (zone.dst(wall_time) or timedelta()) > timedelta()
                 moments += list_named_moments(zone) or (_list_moments(wall_time, zone) if is_summer else [])

@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 from zoneinfo import ZoneInfo
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from quiesce import text as formats
@@ -40,6 +40,7 @@ FORMS = {
         "2027-01-08 9:15", "2027-1-8 09:15", "2027/01/08, 9:15 am", "2027.01.08 at 09.15", "8 January 2027 9:15",
         "Friday, January 8th, 2027 at 9:15 a.m.", "8 Jan 09:15", "Fri, 8 Jan 09:15", "2027-01-08T13:45+05:30",
         "2027-01-08 9:15 UTC+1", "2027-01-08 3:15 America/New_York", "2027-01-08 3:15 EST", "2027-01-08 08:15Z",
+        "2027-01-08 3:15 -05:00", "2027-01-08 05:15-03:00",
         " 2027\u201101\u201108\u00a0 9:15\u202fAM\u200b\n",
     ],
     "2027-01-08 09:15": [
@@ -52,7 +53,8 @@ FORMS = {
         # `date`, and its options -u, -R and -Iseconds, in the locales C and en_US.
         "Fri Jan  8 22:15:05 CET 2027", "Fri Jan  8 10:15:05 PM CET 2027", "Fri 08 Jan 2027 10:15:05 PM CET",
         "Fri Jan  8 21:15:05 UTC 2027", "Fri, 08 Jan 2027 22:15:05 +0100", "2027-01-08T22:15:05+01:00",
-        "Fri Jan  8 18:15:05 -03 2027", "Sat Jan  9 06:15:05 JST 2027",
+        "Fri Jan  8 18:15:05 -03 2027", "Sat Jan  9 06:15:05 JST 2027", "Sat Jan  9 07:15:05 ChST 2027",
+        "2027-01-08 10:15:05-11",
         # git, Go, syslog, Apache, and file names.
         "Fri Jan 8 22:15:05 2027 +0100", "2027-01-08 22:15:05 +0100 CET", "Jan  8 22:15:05",
         "08/Jan/2027:22:15:05 +0100", "2027-01-08_22-15-05", "20270108T211505Z", "@1799442905",
@@ -92,7 +94,9 @@ REFUSALS = {
     r"`CET` can mean \+01:00 or \+02:00": ["2026-07-01 10:15 CET"],
     "no time zone is called": ["Fri Jan  8 10:15:30 CEST 2027", "10:15 Europe", "10:15 Europe/Atlantis"],
     "does not have this UTC offset": ["10:15+01:00 UTC", "10:15+02:00 CET"],
-    "no time zone has the UTC offset": ["2027-01-08 10:15-15"],
+    "no time zone has the UTC offset": ["2027-01-08 16:15-15"],
+    "can be a range": ["2027-01-08 9:00-10:00", "2027-01-08 10:15-11", "yesterday 9-10", "today at 10-12", "9:00-9:30"],
+    "not the English name": ["Fr 8. Jan 10:15:30 CET 2027", "Пт 08 янв 2027 10:15:30", "2027年 1月 8日 10:15:30 JST"],
     "skipped that time": ["2026-03-29 02:30", "2026-03-08 02:30 America/New_York"],
     r"repeated that time. Add a UTC offset: \+02:00 or \+01:00": ["2026-10-25 02:30", "2026-10-25_02-30"],
     "minutes or a UTC offset": ["2027-01-08T10-05"],
@@ -195,6 +199,8 @@ _PIECES = ["2027-01-08", "9999", "10", "31", "0", ":", ":15", "-", "+", ".", " "
 
 
 @given(st.lists(st.sampled_from(_PIECES), max_size=9).map("".join))
+@example("@0")
+@example("9999-01-08")
 def test_any_string_is_a_time_or_a_value_error(text):
     try:
         assert parse_time_ms(text) > 0
