@@ -65,7 +65,7 @@ def _has_user(history: ClusterHistory, name: str) -> bool:
         with suppress(DamagedObject, FileUnusable):
             if any(account.user.name == name for account in read_user_table(history.repository, snapshot)):
                 return True
-    with closing(scan_history_backwards(history)) as changes:
+    with closing(scan_history_backwards(history, with_accounts=True)) as changes:
         return any(name in (change.user, change.account.name) for _, change in changes)
 
 

@@ -294,16 +294,17 @@ def _find_position_in_span(archive: Archive, span: ArchiveSpan, time_ms: int | N
 
 
 def scan_history_backwards(
-    history: ClusterHistory, after: HistoryPosition | None = None
+    history: ClusterHistory, after: HistoryPosition | None = None, *, with_accounts: bool = False
 ) -> Generator[tuple[HistoryPosition, Change]]:
     """Yield the visible changes after a position (default: all), newest first, with their positions.
 
-    As in `scan_changes`, bodies and definitions may be omitted. Gaps are skipped.
+    As in `scan_changes`, bodies and definitions may be omitted. Gaps are skipped. The changes of user accounts are
+    hidden, unless `with_accounts` is set.
     """
     with closing(_scan_backwards(history, after=after)) as files:
         for file in files:
             for change in file.changes:
-                if not change.hidden:
+                if not change.hidden or (with_accounts and change.HasField("account")):
                     yield HistoryPosition(file.timeline_index, ChangePosition.from_message(change.position)), change
 
 

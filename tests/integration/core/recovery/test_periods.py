@@ -18,6 +18,7 @@ from quiesce.records.changes import ChangePosition
 from quiesce.records.recovery_target import parse_target, to_period_fields
 from quiesce.text import DAY_MS
 from quiesce.v1.changes_pb2 import StatementPeriod, TimelinePosition
+from quiesce.v1.databases_pb2 import SchemaChange
 from quiesce.v1.history_pb2 import GetHistoryRequest
 from quiesce_core.recovery.history.filter_names import CurrentNames
 from quiesce_core.recovery.history.reader import read_history
@@ -177,6 +178,15 @@ def test_filter_for_a_user_or_class_that_never_existed_is_an_error(site):
 
     request = GetHistoryRequest(database=NAME, user="new", class_name="New")
     assert not read_history(site.open_history(), request, current=CurrentNames(True, True)).statements
+
+
+async def test_class_of_another_database_is_not_in_the_history(site):
+    raw = site.cluster.async_client.raw
+    await raw.create_database("other")
+    await raw.alter_schema("other", [SchemaChange(create_class={"name": "Other"})])
+    site.history(database="other", class_name="Other")
+    with pytest.raises(ClassNotInHistory):
+        site.history(class_name="Other")
 
 
 def test_period_is_clipped_to_the_ranges_that_an_undo_reads(site: ArchivedSite) -> None:

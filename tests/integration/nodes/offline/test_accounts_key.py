@@ -1,27 +1,29 @@
 """Under `quiesce up`, an unencrypted repository stores users with the accounts key, which only they need."""
 
-import asyncio
 import json
 import os
 import stat
 from contextlib import closing
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
 
 from dev.harness.archives import read_plain_text
-from dev.harness.waiting import async_until
-from quiesce.errors import DamagedObject, FileUnusable
+from quiesce.errors import DamagedObject, FileUnusable, UserNotInHistory
 from quiesce.internal.v1.peer_pb2 import Account
 from quiesce.v1.changes_pb2 import AccountChange
+from quiesce.v1.history_pb2 import GetHistoryRequest
 from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce_cli.terminal.commands.cluster import up
 from quiesce_cli.terminal.main import run
+from quiesce_core.recovery.history.filter_names import CurrentNames, check_filter_names
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.archive_format import decrypt_secret
+from quiesce_core.repository.archive.history import open_history
+from quiesce_core.repository.archive.search import StatementFilter
 from quiesce_core.repository.keys.accounts_key import enable_accounts_key, get_accounts_key_path, read_accounts_keys
 from quiesce_core.repository.keys.keys import generate_key
 from quiesce_core.repository.maintenance.archive_upkeep import copy_archive
@@ -161,18 +163,16 @@ def test_users_survive_the_loss_of_the_key_file(source, restore, key_file, key_c
 
 
 async def test_up_reports_and_repairs_key_files_while_it_runs(key_file, key_copy, monkeypatch):
-    monkeypatch.setattr(up, "SLOW_POLL_S", 0.01)
+    monkeypatch.setattr(up, "run_periodically", AsyncMock())
     enable_accounts_key(key_copy.parent)
     key = key_file.read_text()
     messages = []
-    watcher = asyncio.create_task(up.watch_accounts_key(Mock(print_message=messages.append)))
-    key_copy.unlink()
-    await async_until(key_copy.exists)
-    key_file.write_text("QK-damaged")
-    await async_until(lambda: messages)
-    key_file.unlink()
-    await async_until(lambda: "added from" in messages[-1])
-    watcher.cancel()
+    await up.watch_accounts_key(Mock(print_message=messages.append))
+    check_files, _ = up.run_periodically.call_args.args
+    for damage in (key_copy.unlink, lambda: key_file.write_text("QK-damaged"), key_file.unlink):
+        damage()
+        await check_files()
+        await check_files()
     assert key_file.read_text() == key
     assert [message.startswith("Warning: a restore may not") for message in messages] == [True, False]
 
@@ -207,6 +207,23 @@ def test_later_snapshot_with_an_unknown_key_does_not_prevent_a_restore(source, r
     source.back_up("s2")
     key_file.write_text(old_key)
     assert restore(source.repository, "s1")[0].keys() == {"web", "revoked"}
+
+
+def test_history_knows_users_that_changed_nothing(source, key_file, key_copy):
+    def check_user(name):
+        history = open_history(Archive(source.repository, "c1"))
+        check_filter_names(history, GetHistoryRequest(user=name), StatementFilter(), CurrentNames())
+
+    source.apply_ok(create_user("unarchived"))
+    source.lose_changes()
+    source.back_up("s2")
+    check_user("unarchived")
+    # Without the key, only the archive shows which users existed.
+    key_file.unlink()
+    key_copy.unlink()
+    check_user("later")
+    with pytest.raises(UserNotInHistory):
+        check_user("nobody")
 
 
 def test_key_file_alone_does_not_change_backups(source):
