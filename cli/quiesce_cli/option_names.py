@@ -61,12 +61,12 @@ def format_choices(choices: str, argument: str, words: Sequence[str]) -> str:
     """Replace each choice that consists of a value for `argument` with the user's command line, using that value."""
     option = OPTIONS_BY_ARGUMENT[argument]
     choice = re.compile(rf'(^|, or )`{argument}="([^"`]+)"`')
-    kept = [
+    other_words = [
         word
         for previous, word in zip(["", *words], words, strict=False)
         if option not in (previous, word.partition("=")[0])
     ]
-    return choice.sub(lambda match: f"{match[1]}`{shlex.join(['quiesce', *kept, option, match[2]])}`", choices)
+    return choice.sub(lambda match: f"{match[1]}`{shlex.join(['quiesce', *other_words, option, match[2]])}`", choices)
 
 
 def _format_option(match: re.Match[str]) -> str:

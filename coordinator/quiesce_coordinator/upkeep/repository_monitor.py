@@ -62,7 +62,7 @@ from quiesce_core.base.unknown_fields.codec import TolerantCodec
 from quiesce_core.base.unknown_fields.shapes import keyed_by
 from quiesce_core.repository import Repository, markers
 from quiesce_core.repository.archive.archive_format import GROUP_FILES, ChangeFileHeader
-from quiesce_core.repository.archive.lineage_rule import MAX_TRIAL_DETECTION_S, LineageRule, TimelineEnd
+from quiesce_core.repository.archive.lineage_rule import LineageRule, TimelineEnd
 from quiesce_core.repository.archive.window import RecoveryWindow, Timeline, compute_window
 from quiesce_core.repository.maintenance.copying import heal_copy
 from quiesce_core.repository.maintenance.damage import scrub_repository
@@ -75,7 +75,7 @@ log = structlog.get_logger("check")
 
 # Checking a long archive costs more, so the interval is ten seconds per group of change files, within these bounds.
 CHECK_INTERVAL_S = 600.0
-MAX_CHECK_INTERVAL_S = MAX_TRIAL_DETECTION_S / 2
+MAX_CHECK_INTERVAL_S = 1_800.0
 _PAUSE_PER_GROUP_S = 10.0
 _RETRY_S = 30.0
 # Checks triggered by status requests may take at most this fraction of the time, however often operators ask.

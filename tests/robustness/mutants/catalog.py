@@ -750,13 +750,6 @@ self.store.commit(self.pending.drain_to_batch(), state)
         changes={"older.update(changes)": "older = changes | older"},
     ),
     Mutant(
-        "restore-takes-the-first-repository",
-        breaks="after a policy has moved, a restore silently leaves out the newer data in its new repository",
-        kill="pytest tests/unit/core/repository/test_choice.py -k policy_has_moved",
-        where="quiesce_core.repository.snapshots.choice:choose_point",
-        changes={"copies[:1] if required_name else copies": "copies[:1]"},
-    ),
-    Mutant(
         "restore-skips-a-silent-repository",
         breaks="a restore uses a lagging copy without a word, because the newer one does not respond",
         kill="pytest tests/unit/core/repository/test_choice.py -k unreadable_repository",

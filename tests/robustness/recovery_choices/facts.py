@@ -26,7 +26,7 @@ class Cluster:
     # The last log index of the parent that this cluster has received.
     fork_index: int = 0
     is_promoted: bool = False
-    # Whether the repositories show that the parent was lost, and that the restore has seen all of its backups.
+    # Whether the repositories show that the parent was lost, and that the restore has all of its stored writes.
     is_evident_successor: bool = False
     # Whether an operator has let this cluster use the repositories of its parent.
     is_confirmed: bool = True

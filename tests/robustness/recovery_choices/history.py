@@ -203,6 +203,7 @@ class _History:
             is_late
             and cluster.parent is lost
             and furthest.name == answer.origin.repository
+            and not any(state.index > cluster.fork_index for state in lost.states)
             and all(any(one.iter_replays(lost)) for one in repositories.values() if one.has_backups(lost))
         )
         await self._pause()

@@ -116,13 +116,14 @@ def _list_heads(facts: Facts, request: Request, view: View) -> list[Cluster]:
 
     def is_replaced(old: Cluster) -> bool:
         children = (child for cluster in serious for child in cluster.history if child.parent is old)
-        return any(child.is_promoted or not has_outlived(old, child) for child in children)
+        return any(child.is_promoted or not is_still_candidate(old, child) for child in children)
 
-    def has_outlived(old: Cluster, child: Cluster) -> bool:
+    def is_still_candidate(old: Cluster, child: Cluster) -> bool:
         # One repository alone may contain no sign that the original was still running.
         if _began_beside_parent(child) and not (request.repository or request.policy):
             return True
-        return any(state.time_ms > child.born_ms for one in view for state in one.list_stored_states(old))
+        states = (state for contents in view for state in contents.list_stored_states(old))
+        return any(state.index > child.fork_index for state in states)
 
     return [cluster for cluster in serious if not is_replaced(cluster)]
 
@@ -150,7 +151,7 @@ def _interpret_in(facts: Facts, request: Request, view: View) -> Meaning:
 
     if head := request.source or request.asker:
         meanings = [_interpret_in_history(facts, request, view, head)]
-        # Until a restored cluster has snapshots of its own, it may also read on in those of the original.
+        # A restored cluster without snapshots may be answered from the original's backups, even from later ones.
         while not request.source and head.parent and not any(one.list_snapshots(head) for one in view):
             head = head.parent
             meanings.append(_interpret_in_history(facts, request, view, head))

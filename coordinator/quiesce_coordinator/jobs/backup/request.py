@@ -102,13 +102,14 @@ def describe_retention(request: CreateBackupRequest, policy: JobPolicy | None) -
     if policy is None:
         cause = f"policy {request.policy} no longer exists" if request.policy else "the request names no policy"
         expires = request.keep_for_ms and not request.policy
-        kept = f"deleted after {format_exact_duration(request.keep_for_ms)}" if expires else "kept until you delete it"
-        return f"{kept}, and not copied, because {cause}"
+        duration = format_exact_duration(request.keep_for_ms)
+        lifetime = f"deleted after {duration}" if expires else "kept until you delete it"
+        return f"{lifetime}, and not copied, because {cause}"
     spec = policy.spec
     copies = f"copied to {', '.join(spec.copy_to)}" if spec.copy_to else "not copied"
     keep_for_ms = request.keep_for_ms or (LABEL_KEEP_DAYS * DAY_MS if request.label else 0)
-    kept = f"kept for {format_exact_duration(keep_for_ms)}, then" if keep_for_ms else "kept"
-    text = f"{kept} by the rules of policy {spec.name}, and {copies}"
+    minimum_lifetime = f"kept for {format_exact_duration(keep_for_ms)}, then" if keep_for_ms else "kept"
+    text = f"{minimum_lifetime} by the rules of policy {spec.name}, and {copies}"
     if policy.paused:
         text += ". The policy is paused, so nothing happens to the snapshot until it is resumed"
     return text

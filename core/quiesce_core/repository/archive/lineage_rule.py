@@ -36,8 +36,6 @@ from quiesce_core.snapshot.manifest import Ancestor, Manifest, Takeover
 
 # If the last file of an archive is older than this, no archiver is running.
 MAX_IDLE_S = IDLE_FILE_INTERVAL_S + 5
-# A running cluster records a trial within this time. It is twice the longest interval between repository checks.
-MAX_TRIAL_DETECTION_S = 3_600
 
 
 class TimelineEnd(NamedTuple):
@@ -332,9 +330,10 @@ class LineageRule:
             raise self.build_choice_error(self.window.list_timelines(cluster_id))
 
     def refuse_possible_trial(self, cluster_id: str, selector: str) -> None:
-        """Raise SeveralClusters if a cluster was restored from one that may have been idle rather than lost.
+        """Raise SeveralClusters unless the repositories show that a restored cluster has replaced its originals.
 
-        The question does not arise if `selector` is an id, or if an operator has handed over the original's snapshots.
+        They show it if the original had stopped before the restored cluster began to back up, and has no writes that
+        the restore left out. An operator settles any other case with an id as `selector`, or with a hand-over.
         """
         if is_cluster_selected_by_id(self.window.manifests, selector):
             return
@@ -347,25 +346,13 @@ class LineageRule:
                 continue
             for timeline in self.window.list_timelines(ancestor.cluster_id)[:1]:
                 is_namesake = any(other.cluster_name == lineage.name for other in timeline.snapshots)
-                if is_namesake and self._may_have_outlived_restore(timeline, lineage.cluster_ids[:number]):
+                began_ms = self._find_first_time_ms(lineage.cluster_ids[:number])
+                if is_namesake and (
+                    _may_have_run_at(timeline, began_ms) or _has_writes_after(timeline, ancestor.index)
+                ):
                     originals.append(timeline)
         if originals:
             raise self.build_choice_error([*originals, self.window.get_timeline(snapshot.timeline_id)])
-
-    def _may_have_outlived_restore(self, timeline: Timeline, descendant_ids: Sequence[str]) -> bool:
-        """Return whether a timeline's cluster may have been running when its descendants began to back up."""
-        began_ms = self._find_first_time_ms(descendant_ids)
-        archived_ms = timeline.coverage.spans[-1].until_ms if timeline.coverage.spans else 0
-        if began_ms < archived_ms + MAX_IDLE_S * 1000:
-            return True
-        was_archiving = archived_ms + MAX_IDLE_S * 1000 > timeline.snapshots[-1].log_position.time_ms
-        if was_archiving:
-            return False
-        # Without an archive, a running cluster is silent between its snapshots. Only the absence of its trial marker
-        # shows that it was lost, once the descendants have backed up for long enough.
-        descendants = self.window.list_timelines(*descendant_ids)
-        ended_ms = max((time_ms for other in descendants for time_ms in other.list_times_ms()), default=0)
-        return ended_ms < began_ms + MAX_TRIAL_DETECTION_S * 1000
 
     # --- messages
 
@@ -438,6 +425,28 @@ class LineageRule:
         if foreign_snapshots:
             choice += f", or snapshot {foreign_snapshots[-1].snapshot_id} alone (it does not match the archive)"
         return choice
+
+
+def _may_have_run_at(timeline: Timeline, time_ms: float) -> bool:
+    """Return whether a timeline's cluster may have been running at a time.
+
+    Only the end of an archive shows that a cluster has stopped, because even an idle cluster adds change files.
+    Without continuous backup, a running cluster is as silent between its snapshots as a lost one.
+    """
+    if not timeline.coverage.spans:
+        return True
+    stopped_ms = timeline.coverage.spans[-1].until_ms + MAX_IDLE_S * 1000
+    has_outlived_archive = stopped_ms <= timeline.snapshots[-1].log_position.time_ms
+    return has_outlived_archive or time_ms < stopped_ms
+
+
+def _has_writes_after(timeline: Timeline, log_index: int) -> bool:
+    """Return whether a timeline may contain writes after a log index. The log of an idle cluster advances too."""
+    if timeline.end.log_index <= log_index:
+        return False
+    with contextlib.suppress(DamagedObject, ChangesNotArchived, ArchiveGap):
+        return timeline.archive.has_data_changes(ChangePosition(log_index), timeline.end)
+    return True
 
 
 def is_cluster_selected_by_id(manifests: Sequence[Manifest], selector: str) -> bool:

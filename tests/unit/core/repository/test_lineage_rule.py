@@ -142,9 +142,9 @@ def test_latest_is_refused_until_the_successor_has_a_snapshot(repository: Reposi
     assert find_snapshot(repository, "latest", "old").snapshot_id == "old-1"
 
 
-def add_restored_cluster(repository: Repository, *seconds: int, **fields: Any) -> None:
-    """Add snapshots of a cluster that was restored from all that the repository has of `old`."""
-    ancestors = [Ancestor("old", 10, end_index=10)]
+def add_restored_cluster(repository: Repository, *seconds: int, fork_index: int = 10, **fields: Any) -> None:
+    """Add snapshots of a cluster that was restored from `old`, when the repository had all of its backups."""
+    ancestors = [Ancestor("old", fork_index, end_index=10)]
     for second in seconds:
         publish_empty_snapshot(repository, "new", second, cluster_name="shop", ancestors=ancestors, **fields)
 
@@ -178,7 +178,9 @@ def test_refusal_prints_the_command_for_each_cluster(
     assert list(offered) == [[*command, "--source-cluster", cluster_id] for cluster_id in ("old", "new")]
 
 
-@pytest.mark.parametrize(("second", "fields"), [(200, {}), (100, {"unrelated_clusters": ["old"]})])
+@pytest.mark.parametrize(
+    ("second", "fields"), [(200, {}), (200, {"fork_index": 4}), (100, {"fork_index": 3, "unrelated_clusters": ["old"]})]
+)
 def test_restore_follows_a_cluster_whose_original_was_silent_or_handed_over(
     repository: Repository, second: int, fields: dict[str, Any]
 ) -> None:
@@ -186,10 +188,15 @@ def test_restore_follows_a_cluster_whose_original_was_silent_or_handed_over(
     assert choose(repository, END) == choose_point_in(repository, PointRequest()).snapshot.cluster_id == "new"
 
 
-def test_original_without_an_archive_is_a_candidate_until_it_would_have_recorded_a_trial(tmp_path: Path) -> None:
+def test_restore_refuses_a_cluster_that_lacks_writes_of_its_original(repository: Repository) -> None:
+    add_restored_cluster(repository, 200, fork_index=3)
+    check_restore_is_refused(repository)
+
+
+def test_original_without_an_archive_is_a_candidate_until_it_is_handed_over(tmp_path: Path) -> None:
     repository = open_repository(tmp_path, create=True)
     publish_empty_snapshot(repository, "old", 10, cluster_name="shop")
-    add_restored_cluster(repository, 5_000, 8_000)
+    add_restored_cluster(repository, 5_000, 500_000)
     check_restore_is_refused(repository)
-    add_restored_cluster(repository, 9_000)
+    add_restored_cluster(repository, 600_000, unrelated_clusters=["old"])
     assert choose(repository, END) == "new"
