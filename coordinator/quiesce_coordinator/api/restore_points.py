@@ -55,7 +55,6 @@ from quiesce_coordinator.jobs.manager import JobManager
 from quiesce_coordinator.repositories.archiver_link import ArchiverLink, RunningArchiver
 from quiesce_coordinator.repositories.name_search import (
     REPOSITORY_WAIT_S,
-    is_of_lineage,
     list_used_repositories,
     try_read_uses,
 )
@@ -247,7 +246,7 @@ class RestorePointsService(restore_points_pb2_grpc.RestorePointsServicer):
             uses += list_archived_uses(history, name, lineage.cluster_ids)
             reads.append(try_read_uses(handle, name, () if history else lineage.cluster_ids, wait_s))
         for reading in filter(None, await asyncio.gather(*reads)):
-            uses += [use for use in reading.uses if is_of_lineage(use, lineage)]
+            uses += [use for use in reading.uses if use.is_of_lineage(lineage)]
         return uses
 
     # --- the cluster

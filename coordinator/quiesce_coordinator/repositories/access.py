@@ -52,6 +52,7 @@ from quiesce_core.base.paths import (
 )
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive.archive import list_archived_timelines
+from quiesce_core.repository.archive.window import RecoveryWindow
 from quiesce_core.repository.maintenance.copying import open_copy_target
 from quiesce_core.repository.maintenance.recovery_kit import check_receipts
 from quiesce_core.repository.maintenance.summary import (
@@ -60,9 +61,10 @@ from quiesce_core.repository.maintenance.summary import (
     put_drill_record,
     summarise_all_snapshots,
 )
+from quiesce_core.repository.name_uses import compare_names_with
 from quiesce_core.repository.removal import pin_while_reading
 from quiesce_core.repository.snapshots.check import Depth, check_repository
-from quiesce_core.repository.snapshots.copies import RepositorySource
+from quiesce_core.repository.snapshots.copies import RepositorySource, open_copies
 from quiesce_core.repository.snapshots.names import SnapshotFilter, accept_any_snapshot, find_snapshot, find_snapshot_id
 from quiesce_core.repository.storage.gateway import limit_retries
 from quiesce_core.repository.storage.link import get_link
@@ -170,7 +172,18 @@ class Repositories:
         await self.known.refresh()
         names = [name for name in (first_name, *self.configured) if name] or [DEFAULT_REPOSITORY]
         handles = list(map(self.get, names))
-        return await handles[0].run_blocking(partial(call, {handle.name: handle.open for handle in handles}))
+        windows: list[RecoveryWindow] = []
+
+        def read_windows_once() -> list[RecoveryWindow]:
+            if not windows:
+                windows.extend(_read_windows(handles))
+            return windows
+
+        def call_with_all() -> Result:
+            with compare_names_with(read_windows_once):
+                return call({handle.name: handle.open for handle in handles})
+
+        return await handles[0].run_blocking(call_with_all)
 
     async def list_statuses(
         self, names: Iterable[str], copy_routes: Collection[tuple[str, str]]
@@ -237,15 +250,20 @@ class RepositoryHandle:
     ) -> Result:
         """Open the repository in a thread and pass it to `call`. `on_progress` runs after each storage operation.
 
+        If `call` resolves a label or a restore point, the other repositories are searched for the name too.
+
         Raises:
             RepositoryChanged: the repository does not match the protection recorded in the cluster.
             RepositoryStalled, RepositoryBusy: see `run_blocking`.
         """
         await self._known.refresh()
         expected = self.expected_protection
-        return await self.run_blocking(
-            lambda: call(self._open(expected, on_progress=on_progress)), source=source, may_stop=may_stop
-        )
+
+        def open_and_call() -> Result:
+            with compare_names_with(lambda: _read_windows(self.list_others())):
+                return call(self._open(expected, on_progress=on_progress))
+
+        return await self.run_blocking(open_and_call, source=source, may_stop=may_stop)
 
     async def run_copy[Result](
         self, source: RepositoryHandle, call: Callable[[Repository, Repository], Result]
@@ -704,6 +722,13 @@ class RepositoryHandle:
             except RepositoryBusy, RepositoryStalled:
                 # Bypass the thread limit, so that other slow calls cannot prevent the release.
                 start_in_thread(release_pin)
+
+
+def _read_windows(handles: Iterable[RepositoryHandle]) -> list[RecoveryWindow]:
+    """Read the repositories that respond (blocking). A lost one must not prevent a recovery from another."""
+    with limit_retries(QUICK_TIMEOUT_S):
+        copies, _ = open_copies({handle.name: handle.open for handle in handles}, required_name="")
+    return [copy.window for copy in copies]
 
 
 def decode_draft(draft: bytes) -> Manifest:

@@ -1,6 +1,7 @@
-"""Looks for earlier uses of a label or of a restore point's name in all of the cluster's repositories.
+"""Checks whether a name is already in use, before a backup or a restore point takes it.
 
-Otherwise a name would change its meaning when a policy moves to another repository. See docs/decisions/0221.
+The search covers all of the cluster's repositories, because a policy can move from one to another. A repository that
+does not respond in time is skipped. See docs/decisions/0221.
 """
 
 from collections.abc import Callable, Collection
@@ -14,7 +15,6 @@ from quiesce_core.repository.archive.archive import Archive, list_archived_timel
 from quiesce_core.repository.archive.window import Timeline
 from quiesce_core.repository.name_uses import NameUse, list_archived_uses, list_name_uses
 from quiesce_core.repository.storage.waiting import limit_repository_wait
-from quiesce_core.snapshot.lineage import Lineage
 
 # Another site that is down must not hold up backups and restore points for long.
 REPOSITORY_WAIT_S = 5.0
@@ -59,10 +59,3 @@ async def try_run[Result](
         async with limit_repository_wait(handle.location, wait_s):
             result = await handle.run(call)
     return result
-
-
-def is_of_lineage(use: NameUse, lineage: Lineage) -> bool:
-    """Return whether this cluster or a predecessor used the name. A staging cluster has names of its own."""
-    return use.cluster_id == lineage.cluster_id or (
-        lineage.descends_from(use.cluster_id) and use.cluster_name == lineage.name
-    )

@@ -25,7 +25,7 @@ from quiesce.errors import (
     UnknownSnapshot,
 )
 from quiesce.records.changes import ChangePosition
-from quiesce.text import DAY_MS, format_amount
+from quiesce.text import format_amount
 from quiesce_coordinator.cluster_state.change_log import fetch_change_log, has_diverged
 from quiesce_coordinator.repositories.access import RepositoryHandle
 from quiesce_coordinator.repositories.lineage import LineageDecisions
@@ -50,8 +50,6 @@ CHANGE_COPY_INTERVAL_MS = 10_000
 IDLE_COPY_INTERVAL_MS = 120_000
 # Retry more often than the backup backoff allows, because a standby may be waiting for the change files.
 CHANGE_COPY_PROBE_MS = 5_000
-# A name normally reaches a copy with its snapshot or change file. Comparing all names finds the rest, but is costly.
-_NAME_COMPARISON_INTERVAL_MS = DAY_MS
 _EXPEDITED_INTERVAL_MS = 500
 _EXPEDITED_FOR_MS = 60_000
 _FORK_DETAIL = (
@@ -119,8 +117,6 @@ class Copier:
         self._route_locks = defaultdict[tuple[str, str], asyncio.Lock](asyncio.Lock)
         # Keyed by the target's name.
         self._last_change_copies: dict[str, _LastChangeCopy] = {}
-        # When all names were last compared, by source and target address.
-        self._names_compared_ms: dict[tuple[str, str], int] = {}
         # The position and the time of the last `expedite` call.
         self._expedited_position = ChangePosition(0)
         self._expedited_ms = 0
@@ -220,9 +216,6 @@ class Copier:
         state = policy.get_copy_state(repository)
         source = context.repositories.get(policy.spec.repository)
         target = context.repositories.get(repository)
-        route = source.location, target.location
-        # A failed copy forgets this time, because the target may miss names while it is unreachable.
-        names_compared_ms = self._names_compared_ms.pop(route, 0)
         await target.check_copy_target(source, is_first_copy=not state.snapshot_id)
         target_id = target.expected_protection.id
         if state.is_for_other_repository(target_id):
@@ -274,10 +267,9 @@ class Copier:
             log.info("snapshot copied", policy=policy.spec.name, snapshot=step.snapshot_id, to=target.location)
             self._monitor.add_copy(target.location, step.snapshot_id)
             step = await target.run_copy(source, copy_next_snapshot)
-        if not state.snapshot_id or not 0 <= context.clock() - names_compared_ms < _NAME_COMPARISON_INTERVAL_MS:
+        if not state.snapshot_id:
+            # Later names arrive with their snapshot or change file, or through the repository checks.
             await target.run_copy(source, copy_name_uses)
-            names_compared_ms = context.clock()
-        self._names_compared_ms[route] = names_compared_ms
         if errors:
             raise next(iter(errors.values()))
         return CopyState(repository, policy.last_snapshot_id, step.copied_index, context.clock(), target_id), count

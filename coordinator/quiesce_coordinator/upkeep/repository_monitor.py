@@ -36,6 +36,7 @@ from quiesce_coordinator.repositories.lineage import LineageDecisions, WindowMar
 from quiesce_coordinator.scheduling.policies import BackupPolicy, find_continuous_policy
 from quiesce_coordinator.scheduling.timetable import RunRetry
 from quiesce_coordinator.upkeep.archive_state import ArchiveState, ArchiveStateStore
+from quiesce_coordinator.upkeep.name_exchange import NameExchange
 from quiesce_coordinator.upkeep.pruner import SnapshotOwner
 from quiesce_coordinator.upkeep.queue import (
     ARCHIVING_ROLES,
@@ -212,6 +213,7 @@ class RepositoryMonitor:
             self._max_interval_s = min(MAX_CHECK_INTERVAL_S, scrub_period_ms / 1000 / 4)
 
         self.tamper_watch = TamperWatch(context, self._max_interval_s)
+        self._name_exchange = NameExchange()
 
         # The in-memory state of each repository's checks, by repository address.
         self._watches = {location: _Watch(location) for location in self._repositories.configured.values()}
@@ -320,6 +322,7 @@ class RepositoryMonitor:
            the `requirement`: the period that the policy expects to be restorable.
         3. Start a backup if the latest state cannot be restored.
         4. Request the next step of the scrub, which gradually reads all objects to detect damage.
+        5. Exchange the names of labels and restore points with the other repositories.
 
         This also updates `watch`, the state that is kept in memory between checks of this repository.
         """
@@ -373,6 +376,7 @@ class RepositoryMonitor:
                 cause = explain_needed_snapshot(watch.timeline, watch.requirement)
             await self._back_up_if_needed(policy, unusable_ids, cause)
         self._request_scrub(watch, window, inventory, policies)
+        await self._name_exchange.observe(window, repository, history.lineage)
 
     async def _load_cluster_history(self) -> _ClusterHistory:
         """Read what a repository scan needs from the cluster, and reload the repositories' expected protection."""

@@ -5,8 +5,10 @@ that reach the copies of the repository. A manifest counts as a use too, so a sn
 time that it is deleted. Only published snapshots are recorded, because a failed backup must not use up its label.
 """
 
+import contextlib
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextvars import ContextVar
 from functools import partial
 
 import msgspec
@@ -20,12 +22,13 @@ from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.request_pool import run_ahead
 from quiesce_core.snapshot.containers import MalformedObject, compute_digest, seal_json, unseal_json_as
-from quiesce_core.snapshot.lineage import is_timeline_of
+from quiesce_core.snapshot.lineage import Lineage, is_timeline_of
 from quiesce_core.snapshot.manifest import Manifest, Name, Time, reduce_manifest
 
 _SUFFIX = ".json"
 # Two uses make a name ambiguous for good, so a script with a fixed label does not add a record with each run.
 _RECORDS_PER_AUDIENCE = 2
+_LIST_OTHER_WINDOWS = ContextVar[Callable[[], Iterable[RecoveryWindow]]]("list_other_windows")
 
 
 class NameUse(msgspec.Struct, frozen=True):
@@ -55,6 +58,12 @@ class NameUse(msgspec.Struct, frozen=True):
             snapshot=replace(reduce_manifest(manifest, ""), databases=manifest.databases),
         )
 
+    def is_of_lineage(self, lineage: Lineage) -> bool:
+        """Return whether a cluster or its predecessor used the name. A staging cluster has names of its own."""
+        return self.cluster_id == lineage.cluster_id or (
+            lineage.descends_from(self.cluster_id) and self.cluster_name == lineage.name
+        )
+
     @property
     def audience(self) -> object:
         """A value that is equal for uses that the same requests can see."""
@@ -71,8 +80,32 @@ def list_name_uses(repository: Repository, name: str, manifests: Iterable[Manife
     for object_name in _list_records(repository, folder):
         use_id = object_name.removeprefix(f"{folder}/").removesuffix(_SUFFIX)
         if use_id not in uses:
-            uses[use_id] = _read_record(repository, object_name) or NameUse(name, use_id)
+            uses[use_id] = read_name_record(repository, object_name) or NameUse(name, use_id)
     return sorted(uses.values(), key=lambda use: (use.time_ms, use.id))
+
+
+@contextlib.contextmanager
+def compare_names_with(list_windows: Callable[[], Iterable[RecoveryWindow]]) -> Iterator[None]:
+    """Make each lookup of a name in the block also search other repositories, which may know of a repeated use.
+
+    `list_windows` is called only when a label or a restore point was found.
+    """
+    with _LIST_OTHER_WINDOWS.set(list_windows):
+        yield
+
+
+def list_uses_elsewhere(name: str) -> Iterator[NameUse]:
+    """Yield the uses of a name in the repositories of `compare_names_with`. A use may occur more than once."""
+    for window in _LIST_OTHER_WINDOWS.get(list)():
+        yield from (use for use in _iter_window_points(window) if use.name == name)
+        yield from list_name_uses(window.repository, name, window.manifests)
+
+
+def index_name_uses(window: RecoveryWindow) -> dict[str, NameUse | None]:
+    """Return all uses that a repository knows, by record name. A use is None if its record would have to be read."""
+    labels = (NameUse.from_manifest(manifest) for manifest in window.manifests if manifest.label)
+    present = {_format_record_name(use): use for use in (*labels, *_iter_window_points(window))}
+    return dict.fromkeys(_list_records(window.repository)) | present
 
 
 def record_name_uses(repository: Repository, name: str, uses: Iterable[NameUse]) -> None:
@@ -113,6 +146,12 @@ def record_restore_points(
     list(run_ahead(partial(_write_record, repository), requests, repository.location))
 
 
+def _iter_window_points(window: RecoveryWindow) -> Iterator[NameUse]:
+    cluster_ids = {manifest.cluster_id for manifest in window.manifests}
+    for timeline in window.timelines.values():
+        yield from _iter_point_uses(timeline, cluster_ids, window.manifests)
+
+
 def _iter_point_uses(
     timeline: Timeline,
     cluster_ids: Collection[str],
@@ -135,7 +174,7 @@ def copy_name_uses(source: Repository, target: Repository) -> None:
     """Copy all records that `target` lacks. This lists every name that was ever used, so call it rarely."""
     if object_names := _list_records(source):
         for object_name in sorted(object_names - _list_records(target)):
-            if (use := _read_record(source, object_name)) is not None:
+            if (use := read_name_record(source, object_name)) is not None:
                 _write_record(target, use)
 
 
@@ -152,7 +191,7 @@ def _list_records(repository: Repository, folder: str = storage.NAMES) -> set[st
     return {info.name for info in repository.objects.list_objects(folder) if info.name.endswith(_SUFFIX)}
 
 
-def _read_record(repository: Repository, object_name: str) -> NameUse | None:
+def read_name_record(repository: Repository, object_name: str) -> NameUse | None:
     """Return a record, or None if it is damaged."""
     try:
         use = unseal_json_as(NameUse, repository.objects.get(object_name))

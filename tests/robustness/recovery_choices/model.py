@@ -188,11 +188,8 @@ def _interpret_label(facts: Facts, request: Request, view: View) -> Meaning:
     if len(local) != 1:
         return Meaning()
     [snapshot] = local
-    for other in holders:
-        is_earlier = other is not snapshot and snapshot.cluster.includes(other.cluster, other.index)
-        # A copy that the user has named may not know of a later use yet.
-        if is_earlier and (other.time_ms < snapshot.time_ms or not request.repository):
-            return Meaning()
+    if any(other is not snapshot and snapshot.cluster.includes(other.cluster, other.index) for other in holders):
+        return Meaning()
     meaning = _interpret_snapshot(request, view, snapshot)
     return Meaning(meaning.answers, meaning.is_clear and len(facts.list_holders(request.value)) == 1)
 

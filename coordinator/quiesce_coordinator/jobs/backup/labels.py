@@ -14,7 +14,7 @@ from quiesce.v1.jobs_pb2 import Job
 from quiesce_coordinator.cluster_state.job_store import JobStore
 from quiesce_coordinator.repositories.access import Repositories
 from quiesce_coordinator.repositories.lineage import LineageChecker
-from quiesce_coordinator.repositories.name_search import is_of_lineage, list_used_repositories, try_read_uses, try_run
+from quiesce_coordinator.repositories.name_search import list_used_repositories, try_read_uses, try_run
 from quiesce_core.base.event_log import warn_on_error
 from quiesce_core.repository.name_uses import NameUse, record_name_uses
 from quiesce_core.snapshot.lineage import Lineage
@@ -43,7 +43,7 @@ async def share_label(job: Job, repositories: Repositories, lineage_checker: Lin
         for handle, reading in zip(handles, readings, strict=True):
             if reading is None:
                 continue
-            uses |= {use.id: use for use in reading.uses if is_of_lineage(use, lineage)}
+            uses |= {use.id: use for use in reading.uses if use.is_of_lineage(lineage)}
             if handle.location == job.repository:
                 # Here the snapshots of unrelated clusters count too.
                 job.backup.label_ambiguous |= any(use.id != job.snapshot_id for use in reading.uses)

@@ -27,7 +27,7 @@ from quiesce_core.repository.archive.archive import list_archived_timelines
 from quiesce_core.repository.archive.archive_format import ArchivedRestorePoint
 from quiesce_core.repository.archive.lineage_rule import LineageRule, is_cluster_selected_by_id, select_cluster_scope
 from quiesce_core.repository.archive.window import RecoveryBase, RecoveryWindow, Timeline, compute_window
-from quiesce_core.repository.name_uses import NameUse, list_name_uses
+from quiesce_core.repository.name_uses import NameUse, list_name_uses, list_uses_elsewhere
 from quiesce_core.repository.removal import has_snapshot
 from quiesce_core.repository.repository import Repository
 from quiesce_core.snapshot.lineage import (
@@ -140,7 +140,7 @@ def find_restore_point(
         UnknownTarget: these timelines have no such restore point.
         OutsideRecoveryWindow: the archive still contains the name, but its position cannot be restored.
         SeveralClusters: the repository has several histories, and the arguments do not select one.
-        AmbiguousRestorePoint: the history contains the name twice.
+        AmbiguousRestorePoint: the history contains the name twice, or has used it before.
     """
 
     def list_archived(timeline: Timeline) -> list[ArchivedRestorePoint]:
@@ -172,7 +172,17 @@ def find_restore_point(
         matches = [match for match in matches if match.timeline is scope.timelines[0]]
     if len(matches) > 1:
         raise AmbiguousRestorePoint(name=name, matches="; ".join(map(_describe_restore_point, matches)))
+    _refuse_reused_name(repository, name, matches[0])
     return matches[0]
+
+
+def _refuse_reused_name(repository: Repository, name: str, point: NamedRestorePoint) -> None:
+    """Raise AmbiguousRestorePoint if its name was in use already, in a repository that was unreachable at the time."""
+    lineage = Lineage.from_manifest(point.base.snapshot)
+    for use in (*list_name_uses(repository, name), *list_uses_elsewhere(name)):
+        if use.time_ms < point.time_ms and use.is_of_lineage(lineage):
+            matches = f"{_describe_restore_point(point)}; {_describe_uses([use], present_ids=())}"
+            raise AmbiguousRestorePoint(name=name, matches=matches)
 
 
 def is_meant_as_name(
@@ -334,7 +344,7 @@ def _find_labelled_snapshot(repository: Repository, label: str, source_cluster: 
     damages: list[DamagedObject] = []
     manifests = repository.list_snapshots(damages.append)
     present_ids = {manifest.snapshot_id for manifest in manifests}
-    uses = list_name_uses(repository, label, manifests)
+    uses = _add_uses_elsewhere(list_name_uses(repository, label, manifests))
     uses = [use for use in uses if use.snapshot is None or is_visible(use.snapshot)]
     cluster_ids = select_cluster_ids([*filter(is_visible, manifests), *uses], source_cluster)
     # The cluster of a damaged record is unknown.
@@ -349,6 +359,17 @@ def _find_labelled_snapshot(repository: Repository, label: str, source_cluster: 
             description += f", which stood for {_describe_uses(matches, present_ids)},"
         raise UnknownSnapshot(snapshot_id=description, repository=repository.location)
     return matches[0].id
+
+
+def _add_uses_elsewhere(local_uses: Sequence[NameUse]) -> list[NameUse]:
+    """Add the uses that only other repositories know. A staging cluster has another name, and labels of its own."""
+    if not local_uses:
+        return []
+    # The cluster of a damaged record is unknown.
+    cluster_names = {"", *(use.cluster_name for use in local_uses)}
+    others = (use for use in list_uses_elsewhere(local_uses[0].name) if use.cluster_name in cluster_names)
+    uses_by_id = {use.id: use for use in (*others, *local_uses)}
+    return sorted(uses_by_id.values(), key=lambda use: (use.time_ms, use.id))
 
 
 def _describe_uses(oldest_first: Sequence[NameUse], present_ids: Collection[str]) -> str:

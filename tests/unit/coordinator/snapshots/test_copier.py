@@ -41,17 +41,11 @@ async def test_snapshots_are_copied_but_not_again_after_pruning(site: CopierFixt
     assert await site.copy() == sorted([second, third])
 
 
-async def test_old_names_are_compared_only_once_a_day(site: CopierFixture) -> None:
-    async def copies_name(name: str, index: int) -> bool:
-        await site.backup(index)
-        record_name_uses(open_repository(str(site.here)), name, [NameUse(name, "deleted")])
-        await site.copy()
-        return bool(list_name_uses(open_repository(str(site.there)), name))
-
-    assert await copies_name("first", 10)
-    assert not await copies_name("second", 20)
-    site.time_ms += 24 * HOUR
-    assert await copies_name("second", 30)
+async def test_first_copy_includes_the_names_of_deleted_snapshots(site: CopierFixture) -> None:
+    await site.backup(10)
+    record_name_uses(open_repository(str(site.here)), "before", [NameUse("before", "deleted")])
+    await site.copy()
+    assert list_name_uses(open_repository(str(site.there)), "before")
 
 
 async def test_a_copy_that_fails_is_tried_again_and_raises_the_alarm(site: CopierFixture) -> None:
