@@ -64,6 +64,11 @@ def is_updated_by_writes(index: IndexDefinition) -> bool:
     return index.maintained or (index.HasField("build") and not index.build.failure)
 
 
+def is_dictionary(index: IndexDefinition) -> bool:
+    """Return whether an index is of a DICTIONARY type, in which the last record with a key takes it over."""
+    return to_upper_case(index.type).startswith("DICTIONARY")
+
+
 def check_usable(index: IndexDefinition) -> None:
     """Check that queries can use an index.
 
@@ -82,7 +87,7 @@ def check_usable(index: IndexDefinition) -> None:
 
 def plan_index(database_id: int, index: IndexDefinition) -> IndexPlan:
     """Prepare an index definition for computing entries."""
-    replaces_duplicates = to_upper_case(index.type).startswith("DICTIONARY")
+    replaces_duplicates = is_dictionary(index)
     fields = tuple(
         KeyField(index_field.key_type, to_lower_case(index_field.collate) == "ci") for index_field in index.fields
     )

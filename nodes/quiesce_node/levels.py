@@ -34,8 +34,6 @@ _SECURITY_CLASSES_LEVEL = 6
 _SWITCHOVER_LEVEL = 6
 # The level that the expectations of a schema change require.
 _SCHEMA_EXPECTATIONS_LEVEL = 6
-# The level from which a schema change records the DICTIONARY keys that it moves in `Change.key_owners`.
-_MOVED_KEYS_LEVEL = 6
 # The first release that supports `GRANT_LEVEL`. Restored nodes must all store the same version, so not their own.
 _FIRST_VERSION_WITH_GRANTS = "0.8.0"
 
@@ -100,11 +98,6 @@ def has_strict_values(cluster_level: ClusterLevel) -> bool:
 def guards_security_classes(cluster_level: ClusterLevel) -> bool:
     """Return whether all members can apply `Command.closes_security`, and set `Change.security_clusters`."""
     return cluster_level.level >= _SECURITY_CLASSES_LEVEL
-
-
-def logs_moved_keys(cluster_level: ClusterLevel) -> bool:
-    """Return whether all members record the DICTIONARY keys whose owner a schema change removes or replaces."""
-    return cluster_level.level >= _MOVED_KEYS_LEVEL
 
 
 def can_fence_accounts(cluster_level: ClusterLevel) -> bool:

@@ -90,8 +90,7 @@ class ChangeTooLarge(BatchTooLarge):
     template = (
         "The write is too large for continuous backup: it would add {size} {unit} to the change log, and the limit is "
         "{limit}. Split the batch. If a single record exceeds the limit, reduce the number of indexed values in it, or "
-        "drop some DICTIONARY indexes on its class. To drop a class or change its superclasses, drop the DICTIONARY "
-        "indexes of those superclasses first, and create them again afterwards."
+        "drop some DICTIONARY indexes on its class."
     )
 
 

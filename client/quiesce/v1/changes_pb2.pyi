@@ -226,8 +226,8 @@ class Change(_message.Message):
 
     @_builtins.property
     def key_owners(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeyOwnerChange]:
-        """The DICTIONARY index keys that now point to a different record. Excludes the keys of a new small index.
-        Below cluster level 6, it also excludes keys that a schema change adds or removes along with a record cluster.
+        """The DICTIONARY index keys that now point to a different record. Excludes keys that a schema change adds or
+        removes along with a record cluster or a small index.
         """
 
     @_builtins.property

@@ -21,8 +21,8 @@ from quiesce.errors import (
     RecoveryTargetExists,
     UnknownDatabase,
 )
+from quiesce.indexing import is_dictionary
 from quiesce.internal.v1.database_recovery_pb2 import PublishRecoveredRequest, SetKeyOwnersRequest, UsedIds
-from quiesce.unicode import to_upper_case
 from quiesce.v1.databases_pb2 import (
     Database,
     DatabaseState,
@@ -47,6 +47,7 @@ from quiesce_core.recovery.hidden import (
 from quiesce_core.recovery.latest.changes import ArchiveRepository
 from quiesce_core.recovery.latest.guard import LatestGuard
 from quiesce_core.recovery.worksheet import batch_items, open_worksheet
+from quiesce_core.repository.snapshots.key_owners import read_key_owners
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.schema.changes import check_database_name
 from quiesce_core.schema.grants import get_identity, inherit_identity
@@ -140,7 +141,7 @@ class _DatabaseCopy:
         self._hidden_name = format_hidden_name(attempt.job_id, attempt.number)
         # The record clusters of an unfinished merge were never visible.
         self._clusters = [cluster for cluster in self._definition.clusters if not cluster.importing]
-        self._dictionaries = [index for index in self._definition.indexes if _is_dictionary(index)]
+        self._dictionaries = [index for index in self._definition.indexes if index.maintained and is_dictionary(index)]
         self._new_version = secrets.choice(_NEW_VERSIONS) if request.replace else None
         # The record count and checksum of the segments read so far, by record cluster.
         self._tallies: dict[int, RecordTally] = {}
@@ -261,7 +262,7 @@ class _DatabaseCopy:
         hit_failpoint("recovery.loading")
 
     async def _set_key_owners(self, index: IndexDefinition) -> None:
-        pages = self.source.read_key_owners(index.id)
+        pages = read_key_owners(self._point, self._definition.name, index)
         # Send only the last owner of each key. The nodes reject an earlier one that no longer contains the key.
         with open_worksheet() as sheet:
             while (page := await asyncio.to_thread(next, pages, None)) is not None:
@@ -286,7 +287,3 @@ class _DatabaseCopy:
             await self._send_key_owners(index_name, owners[:half])
             await self._send_key_owners(index_name, owners[half:])
         self._attempt.report_progress("keys")
-
-
-def _is_dictionary(index: IndexDefinition) -> bool:
-    return index.maintained and to_upper_case(index.type).startswith("DICTIONARY")

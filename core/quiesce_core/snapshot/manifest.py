@@ -22,7 +22,7 @@ from quiesce_core.snapshot.containers import (
     unseal_json,
     unseal_json_as,
 )
-from quiesce_core.snapshot.pages import GUARANTEED_TABLE_ROWS, MAX_TABLE_BYTES, PageTable
+from quiesce_core.snapshot.pages import BUILD_OWNERS_LEVEL, GUARANTEED_TABLE_ROWS, MAX_TABLE_BYTES, PageTable
 
 # The alias for the newest snapshot, which therefore cannot be an id.
 LATEST = "latest"
@@ -223,6 +223,11 @@ class SourceState(msgspec.Struct, frozen=True):
     unbuilt_index_count: Count
     # Whether the snapshot includes the id allocation, the owners of DICTIONARY keys, and the list of unbuilt indexes.
     has_full_state: bool = True
+
+    @property
+    def may_lack_key_owners(self) -> bool:
+        """Whether an index was being built, and the snapshot has the format of 0.7.0, without its owner pages."""
+        return self.level < BUILD_OWNERS_LEVEL and any(not index.failed for index in self.unbuilt_indexes)
 
 
 class ProtectionDocument(msgspec.Struct, frozen=True):

@@ -186,6 +186,15 @@ _OWNERS_MAGIC = b"QKO\x01"
 _OWNER = struct.Struct(">HhQ")
 # An owner page's number consists of the index id in the high bits, and a page counter in this many low bits.
 OWNER_PAGE_BITS = 21
+# From this cluster level, a snapshot also has owner pages for an index that is being built. 0.7.0 would reject them.
+BUILD_OWNERS_LEVEL = 6
+# This is added to the numbers of those pages.
+_FIRST_BUILD_OWNER_PAGE = 1 << 52
+
+
+def get_first_owner_page(index_id: int, *, is_building: bool) -> int:
+    """Return the number of the first owner page of an index."""
+    return (index_id << OWNER_PAGE_BITS) + (_FIRST_BUILD_OWNER_PAGE if is_building else 0)
 
 
 def encode_key_owners(owners: Iterable[KeyOwner]) -> Iterator[bytes]:
@@ -315,6 +324,11 @@ class SegmentRow(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_de
         """Whether the segment is an owner page."""
         return self.cluster == DATABASE_PAGE and self.page > 0
 
+    @property
+    def is_content(self) -> bool:
+        """Whether the content id covers the segment. It omits the owner pages of unbuilt indexes, as a restore does."""
+        return self.cluster != DATABASE_PAGE or self.page < _FIRST_BUILD_OWNER_PAGE
+
 
 def describe_segment(
     cluster: int, page: int, segment: int, raw: bytes, checksum: bytes = b"", *, database: int = 0
@@ -438,7 +452,8 @@ def iter_merkle_leaves(table: PageTable) -> Iterable[bytes]:
     """Yield the leaves of the tree, one per row: database name, record cluster, page, segment and digest."""
     names = [_encode_name(database.name) for database in table.databases]
     for row in table.rows:
-        yield names[row.database] + _LEAF.pack(row.cluster, row.page, row.segment, row.digest)
+        if row.is_content:
+            yield names[row.database] + _LEAF.pack(row.cluster, row.page, row.segment, row.digest)
 
 
 def _encode_name(name: str) -> bytes:

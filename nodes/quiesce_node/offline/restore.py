@@ -40,6 +40,7 @@ from quiesce.errors import (
     QuiesceError,
     build_disk_error,
 )
+from quiesce.indexing import is_dictionary
 from quiesce.internal.v1.peer_pb2 import Account
 from quiesce.records import create
 from quiesce.records.changes import ChangePosition
@@ -53,6 +54,7 @@ from quiesce_core.daemon.child_memory import count_affordable_workers
 from quiesce_core.daemon.process_pool import ProcessPool
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive.window import compute_window
+from quiesce_core.repository.snapshots.key_owners import read_key_owners
 from quiesce_core.repository.snapshots.names import find_snapshot
 from quiesce_core.repository.snapshots.point_pages import PointPage
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint, SnapshotDatabase, pin_base_snapshot
@@ -502,8 +504,11 @@ class SnapshotLoad:
         """Yield which record owns each key of a dictionary index, one page at a time. Raises DamagedObject."""
         if (database := self._databases.get(database_id)) is None:
             return  # The `system` database does not come from the snapshot.
-        with self._add_exclusion_hint(database.definition.name):
-            yield from database.read_key_owners(index_id)
+        definition = database.definition
+        index = next(index for index in definition.indexes if index.id == index_id)
+        if is_dictionary(index):
+            with self._add_exclusion_hint(definition.name):
+                yield from read_key_owners(self.point, definition.name, index)
 
     def compare_store(self, path: Path, table: PageTable) -> None:
         """Compare the digests of the restored store with the rows that were loaded.

@@ -7,7 +7,7 @@ changes before they run, and to flush again immediately after a range deletion.
 """
 
 import copy
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 
 from quiesce.date_keys import ZoneOffsets, count_key_forms, unpack_zone_offsets
 from quiesce.errors import (
@@ -57,12 +57,12 @@ from quiesce_core.schema.grants import (
 from quiesce_core.schema.patterns import check_pattern_steps, list_class_patterns, list_new_patterns
 from quiesce_core.schema.security import check_security_unchanged
 from quiesce_core.schema.write_budget import WriteBudget, price_definition
-from quiesce_node.levels import binds_grants, logs_moved_keys
+from quiesce_node.levels import binds_grants
 from quiesce_node.state.change_log import check_dictionary_keys
 from quiesce_node.state.used_ids import remember_used_ids
 from quiesce_node.state.working import WorkingState
 from quiesce_node.store import index_entries, keys
-from quiesce_node.store.engine import INDEXES, META, PAGES, RECORDS, Batch
+from quiesce_node.store.engine import INDEXES, META, PAGES, RECORDS
 from quiesce_node.store.index_entries import IndexClusters, IndexMigration
 from quiesce_node.store.metadata import StoreState
 
@@ -605,7 +605,11 @@ def migrate_data_to_schema(working: WorkingState, result: SchemaResult, migratio
 
     batch = engine.create_batch()
     try:
-        moved_keys = _update_existing_indexes(working, batch, database_id, migration)
+        # Removals come first, so that they do not delete keys that are added below.
+        for index, clusters in removals:
+            index_entries.remove_clusters_from_index(engine, batch, database_id, index, clusters)
+        for index, clusters in additions:
+            index_entries.add_clusters_to_index(engine, batch, database_id, index, clusters, zones.get(index.id))
         for index, clusters in fills:
             index_entries.fill_new_index(engine, database_id, index, clusters, zones.get(index.id))
     except Exception:
@@ -615,8 +619,6 @@ def migrate_data_to_schema(working: WorkingState, result: SchemaResult, migratio
 
     pending = working.pending
     pending.prefilled_batch = batch
-    for key, rid in moved_keys.items():
-        pending.put(INDEXES, key, rid)
     for cluster in result.dropped_clusters:
         begin, end = keys.get_cluster_range(database_id, cluster)
         pending.deleted_ranges.extend(((RECORDS, begin, end), (PAGES, begin, end)))
@@ -626,31 +628,3 @@ def migrate_data_to_schema(working: WorkingState, result: SchemaResult, migratio
         pending.put(META, keys.checksum_key(database_id, cluster), None)
     for index_id in result.dropped_indexes:
         pending.deleted_ranges.append((INDEXES, *keys.get_index_range(database_id, index_id)))
-
-
-def _update_existing_indexes(
-    working: WorkingState, batch: Batch, database_id: int, migration: IndexMigration
-) -> dict[bytes, bytes | None]:
-    """Add the changes of existing indexes to `batch`, and return the remaining ones, which must become pending changes.
-
-    Those are the keys of DICTIONARY indexes. A restore cannot derive their owners, so the change log must record them.
-    """
-    engine = working.store.engine
-    logs_keys = working.state.change_log is not None and logs_moved_keys(working.state.level)
-    moved_keys: dict[bytes, bytes | None] = {}
-
-    def store(index: IndexPlan, batches: Iterable[Mapping[bytes, bytes | None]]) -> None:
-        for changes in batches:
-            if logs_keys and index.replaces_duplicates:
-                moved_keys.update(changes)
-            else:
-                engine.add_changes(batch, {INDEXES: changes})
-
-    # Removals come first, so that they do not delete keys that are added below.
-    for index, clusters in migration.removals:
-        store(index, index_entries.remove_clusters_from_index(engine, database_id, index, clusters))
-    for index, clusters in migration.additions:
-        zone = migration.zones.get(index.id)
-        store(index, index_entries.add_clusters_to_index(engine, database_id, index, clusters, zone))
-    check_dictionary_keys(filter(keys.is_index_entry, moved_keys))
-    return moved_keys

@@ -11,15 +11,14 @@ from operator import itemgetter
 from pathlib import Path
 
 from quiesce.errors import DamagedStore
-from quiesce.indexing import plan_index
+from quiesce.indexing import is_dictionary, is_updated_by_writes, plan_index
 from quiesce.internal.v1.peer_pb2 import Account, Membership
-from quiesce.unicode import to_upper_case
 from quiesce.v1.databases_pb2 import Database, IndexDefinition
 from quiesce_core._native import next_segment, segment_checksum
 from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.snapshot.checksums import EMPTY_CHECKSUM, RecordTally, sum_checksums
-from quiesce_core.snapshot.pages import OWNER_PAGE_BITS, SEGMENT_BYTES, encode_key_owners
+from quiesce_core.snapshot.pages import BUILD_OWNERS_LEVEL, SEGMENT_BYTES, encode_key_owners, get_first_owner_page
 from quiesce_node.store import keys
 from quiesce_node.store.engine import META, PAGES, RECORDS, Engine, close_on_error, translate_rocksdb_error
 from quiesce_node.store.index_entries import find_irregular_key_owners
@@ -70,12 +69,6 @@ def read_cluster_tallies(database: Database, scan_meta: MetaScan) -> dict[int, R
         cluster.id: RecordTally(cluster.records, checksums.get(cluster.id, EMPTY_CHECKSUM))
         for cluster in database.clusters
     }
-
-
-def _list_dictionaries(database: Database) -> list[IndexDefinition]:
-    return [
-        index for index in database.indexes if index.maintained and to_upper_case(index.type).startswith("DICTIONARY")
-    ]
 
 
 class SnapshotReader:
@@ -131,9 +124,16 @@ class SnapshotReader:
         """Return the databases of a snapshot, as `read_snapshot_databases` does."""
         return read_snapshot_databases(self._databases, partial(self._engine.scan, META))
 
+    def _list_dictionaries(self, database: Database) -> list[IndexDefinition]:
+        """Return the indexes that get owner pages, in the order of those pages."""
+        indexes = [index for index in database.indexes if is_dictionary(index) and is_updated_by_writes(index)]
+        if self.level < BUILD_OWNERS_LEVEL:
+            indexes = [index for index in indexes if index.maintained]
+        return sorted(indexes, key=lambda index: (not index.maintained, index.id))
+
     def list_dictionary_clusters(self, database: Database) -> set[int]:
         """Return the record clusters whose records `iter_owner_pages` reads."""
-        if not (indexes := _list_dictionaries(database)):
+        if not (indexes := self._list_dictionaries(database)):
             return set()
         schema = CompiledSchema(database)
         return {cluster for index in indexes for cluster in schema.list_cluster_ids(index.class_name)}
@@ -144,10 +144,10 @@ class SnapshotReader:
         Owner pages list the DICTIONARY index keys that would point to the wrong record if a restore simply rebuilt the
         index. Finding them requires reading every record in such an index. `on_read` receives each batch's byte count.
         """
-        if not (indexes := _list_dictionaries(database)):
+        if not (indexes := self._list_dictionaries(database)):
             return
         schema = CompiledSchema(database)
-        for index in sorted(indexes, key=lambda index: index.id):
+        for index in indexes:
             plan = plan_index(database.id, index)
             clusters = schema.list_cluster_ids(index.class_name)
             owners = find_irregular_key_owners(self._engine, database.id, plan, clusters, on_read)
@@ -157,7 +157,7 @@ class SnapshotReader:
                 for _, page_owners in groupby(owners, itemgetter(0))
                 for page in encode_key_owners(owner for _, owner in page_owners)
             )
-            yield from enumerate(pages, index.id << OWNER_PAGE_BITS)
+            yield from enumerate(pages, get_first_owner_page(index.id, is_building=plan.is_building))
 
     def iter_page_stamps(self, database_id: int) -> Iterator[tuple[int, int, int]]:
         """Yield (record cluster, page number, stamp) of every page that was ever changed, in key order."""

@@ -35,7 +35,7 @@ from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.schema.write_budget import ClassPrices, WriteBudget
 from quiesce_core.snapshot.pages import KeyOwner
 from quiesce_node.store import keys
-from quiesce_node.store.engine import INDEXES, RECORDS, Engine
+from quiesce_node.store.engine import INDEXES, RECORDS, Batch, Engine
 from quiesce_node.store.keys import ENTRY_RID, RECORD, format_rid, split_record
 
 # Limits on one batch of key computation: the number of records, and their size including the keys. That is usually at
@@ -118,28 +118,28 @@ def fill_new_index(
 
 
 def add_clusters_to_index(
-    engine: Engine, database: int, index: IndexPlan, clusters: list[int], zone: ZoneOffsets | None
-) -> Iterator[Mapping[bytes, bytes | None]]:
-    """Yield the changes that add the records in `clusters` to an existing index.
+    engine: Engine, batch: Batch, database: int, index: IndexPlan, clusters: list[int], zone: ZoneOffsets | None
+) -> None:
+    """Add the records in `clusters` to an existing index, as part of `batch`.
 
     Raises:
-        DuplicateKey, InvalidDocument: see `fill_new_index`. The caller must discard the changes.
+        DuplicateKey, InvalidDocument: see `fill_new_index`. The caller must discard the batch.
     """
     claimed: dict[bytes, bytes] = {}
     for computed in compute_entries(engine, database, index, clusters):
-        yield _select_entries_to_write(engine, index, computed, claimed, zone)
+        engine.add_changes(batch, {INDEXES: _select_entries_to_write(engine, index, computed, claimed, zone)})
 
 
 def remove_clusters_from_index(
-    engine: Engine, database: int, index: IndexPlan, clusters: list[int]
-) -> Iterator[Mapping[bytes, bytes | None]]:
-    """Yield the changes that remove the records in `clusters` from an index."""
+    engine: Engine, batch: Batch, database: int, index: IndexPlan, clusters: list[int]
+) -> None:
+    """Remove the records in `clusters` from an index, as part of `batch`."""
     for computed in compute_entries(engine, database, index, clusters):
         # Check the stored owner first, because in a DICTIONARY index the key may belong to another record.
         stored = _read_stored_values(engine, dict(computed)) if index.unique else dict(computed)
-        yield {key: None for key, value in computed if stored[key] == value}
+        engine.add_changes(batch, {INDEXES: {key: None for key, value in computed if stored[key] == value}})
         if index.is_building:
-            yield dict.fromkeys(starmap(keys.tombstone_key, computed), b"")
+            engine.add_changes(batch, {INDEXES: dict.fromkeys(starmap(keys.tombstone_key, computed), b"")})
 
 
 def reconcile_with_writes(

@@ -4,8 +4,9 @@
 workers of a restore merge pages with the same code as all other readers.
 """
 
-from collections.abc import Callable, Iterator
-from itertools import count, islice
+from collections.abc import Callable, Iterable, Iterator
+from itertools import count, groupby, islice
+from operator import attrgetter
 
 import msgspec
 
@@ -61,3 +62,14 @@ class PointPage(msgspec.Struct, frozen=True, gc=False):
             self.changes.merge(self.number, (segment.raw for segment in old_segments), visit_merged)
         except ValueError as error:
             raise ChangesDoNotFit(snapshot_id=snapshot_id, detail=error) from error
+
+
+def join_record_pages(
+    database_id: int, record_rows: Iterable[SegmentRow], changes: dict[tuple[int, int], ChangedPage]
+) -> list[PointPage]:
+    """Pair a snapshot's rows with the changes, which are keyed by record cluster and page number, in key order."""
+    rows_by_page = {page: list(rows) for page, rows in groupby(record_rows, attrgetter("cluster", "page"))}
+    return [
+        PointPage(database_id, cluster, page, rows_by_page.get((cluster, page), []), changes.get((cluster, page)))
+        for cluster, page in sorted(rows_by_page | changes)
+    ]

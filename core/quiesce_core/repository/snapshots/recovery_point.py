@@ -17,7 +17,7 @@ from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from functools import partial
-from itertools import chain, groupby, islice, tee
+from itertools import groupby, islice, tee
 from operator import attrgetter
 from pathlib import Path
 
@@ -35,7 +35,6 @@ from quiesce.errors import (
 )
 from quiesce.records.changes import ChangePosition
 from quiesce.records.point_database import PageSummary
-from quiesce.records.schema import Schema
 from quiesce.v1.databases_pb2 import Database
 from quiesce.v1.records_pb2 import Record
 from quiesce_core._native import segment_rows
@@ -44,7 +43,7 @@ from quiesce_core.repository.removal import has_snapshot, pin_while_reading
 from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.snapshots.changed_pages import ChangedPage, needs_snapshot
 from quiesce_core.repository.snapshots.pack_reads import PackFetcher, Segment
-from quiesce_core.repository.snapshots.point_pages import PointPage
+from quiesce_core.repository.snapshots.point_pages import PointPage, join_record_pages
 from quiesce_core.repository.snapshots.replay import ChangeReplay, ReplayedDatabase
 from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.checksums import RecordTally, describe_differences, digest_tallies, tally_table
@@ -53,7 +52,6 @@ from quiesce_core.snapshot.manifest import Manifest, SnapshotContent
 from quiesce_core.snapshot.pages import (
     DATABASE_PAGE,
     MAX_PAGE_BYTES,
-    OWNER_PAGE_BITS,
     PAGE_POSITIONS,
     STORED_HEADER,
     KeyOwner,
@@ -131,7 +129,7 @@ class RecoveryPoint:
         of changed records to `temporary_directory`. The class docstring describes the other arguments.
         """
         self._is_pinned = is_pinned
-        self._on_progress = on_progress
+        self.on_progress = on_progress
         self.repository = repository
         # `snapshot` never changes. A replay advances `manifest` and `position` to the state at `until`.
         self.snapshot = manifest
@@ -180,7 +178,7 @@ class RecoveryPoint:
             for count, change in enumerate(archive.read_changes(self.position, until, with_secrets=True)):
                 replay.apply(change)
                 if count % _CHANGES_PER_PROGRESS == 0:
-                    self._on_progress()
+                    self.on_progress()
         return replay
 
     @property
@@ -191,12 +189,13 @@ class RecoveryPoint:
     def list_differing_databases(self, table: PageTable, own_rows: Callable[[str], list[SegmentRow]]) -> list[str]:
         """Return the names of the databases whose pages in `table` differ from the rows that `own_rows` returns.
 
-        The key owner pages of a changed database are skipped, because only a node's store can build them.
+        The key owner pages of a changed database are skipped, because only a node's store can build them. So are
+        those of an index that was being built, because a restore omits that index.
         """
         rows_by_number = {number: list(rows) for number, rows in groupby(table.rows, attrgetter("database"))}
 
         def list_digests(name: str, rows: Iterable[SegmentRow]) -> list[object]:
-            compared = (row for row in rows if not (row.has_key_owners and name in self._changed))
+            compared = (row for row in rows if row.is_content and not (row.has_key_owners and name in self._changed))
             return [(row.cluster, row.page, row.segment, row.digest) for row in compared]
 
         differing_names = []
@@ -291,7 +290,7 @@ class RecoveryPoint:
         """Return a database's page table rows at this point, for `read_segments`. Ignore their `database` field.
 
         The first call merges the database's changes, and verifies the result against the nodes' checksums. The rows
-        of a changed database do not include key owner pages; use `read_key_owners` instead.
+        of a changed database do not include key owner pages; use key_owners.py instead.
 
         Raises:
             DatabaseNotInSnapshot, DamagedObject: as in `open_database`.
@@ -317,28 +316,33 @@ class RecoveryPoint:
             if changed.is_incomplete:
                 raise AssertionError(f"this recovery point was not opened for database {name}")
             name = changed.snapshot_name
-        number = next((n for n, database in enumerate(self.table.databases) if database.name == name), None)
+        dropped_clusters = changed.dropped_clusters if changed else ()
+        return [row for row in self.list_table_rows(name) if row.cluster not in dropped_clusters]
+
+    def list_table_rows(self, snapshot_name: str) -> list[SegmentRow]:
+        """Return all rows of the database that had this name in the snapshot, if there was one."""
+        number = next((n for n, database in enumerate(self.table.databases) if database.name == snapshot_name), None)
         if number is None:
-            return []  # the database was created after the snapshot
+            return []
         start = bisect_left(self.table.rows, number, key=lambda row: row.database)
         end = bisect_right(self.table.rows, number, key=lambda row: row.database)
-        dropped_clusters = changed.dropped_clusters if changed else ()
-        return [row for row in self.table.rows[start:end] if row.cluster not in dropped_clusters]
+        return self.table.rows[start:end]
+
+    def read_snapshot_definition(self, snapshot_name: str) -> Database:
+        """Return the definition of a database in the snapshot, without later changes. Raises DamagedObject."""
+        rows = self.list_table_rows(snapshot_name)
+        return self._read_definition(snapshot_name, rows, self.read_segments(_select_page(rows, _DEFINITION)))
+
+    def find_changes(self, name: str) -> ReplayedDatabase | None:
+        """Return what has changed in a database after the snapshot, or None if nothing has."""
+        return self._changed.get(name)
 
     def list_record_pages(self, name: str) -> list[PointPage]:
         """Describe a database's record pages in key order, without reading them. Raises DatabaseNotInSnapshot."""
         record_rows = (row for row in self.list_snapshot_rows(name) if row.cluster != DATABASE_PAGE)
-        rows_by_page = {page: list(rows) for page, rows in groupby(record_rows, _get_page)}
-        changes = self._find_changed_pages(name)
+        changes = self._changed[name].find_changed_pages() if name in self._changed else {}
         database_id = next(database.id for database in self.manifest.databases if database.name == name)
-        return [
-            PointPage(database_id, cluster, page, rows_by_page.get((cluster, page), []), changes.get((cluster, page)))
-            for cluster, page in sorted(rows_by_page | changes)
-        ]
-
-    def _find_changed_pages(self, name: str) -> dict[tuple[int, int], ChangedPage]:
-        clusters = self._changed[name].pages if name in self._changed else {}
-        return {(cluster, number): page for cluster in clusters for number, page in clusters[cluster].spilled.items()}
+        return join_record_pages(database_id, record_rows, changes)
 
     def share_changes(self) -> int:
         """Return the file descriptor that a child process must inherit to merge the pages of `list_record_pages`."""
@@ -357,7 +361,7 @@ class RecoveryPoint:
             page.visit_segments(
                 segments, lambda row, raw: rows.append(self._store_segment(row, raw)), self.snapshot.snapshot_id
             )
-            self._on_progress()
+            self.on_progress()
         return rows
 
     def complete_rows(self, name: str, merged_rows: Iterable[SegmentRow]) -> list[SegmentRow]:
@@ -370,7 +374,7 @@ class RecoveryPoint:
         snapshot_rows = self.list_snapshot_rows(name)
         if name not in self._changed:
             return snapshot_rows
-        changed_pages = self._find_changed_pages(name)
+        changed_pages = self._changed[name].find_changed_pages()
         rows = [row for row in snapshot_rows if row.cluster != DATABASE_PAGE and _get_page(row) not in changed_pages]
         rows += merged_rows
         for number, (raw, _) in enumerate(encode_database_segments(self.open_database(name).definition)):
@@ -462,7 +466,7 @@ class RecoveryPoint:
 
 
 class SnapshotDatabase:
-    """A `PointDatabase` that reads from a repository. It also provides the owners of DICTIONARY index keys."""
+    """A `PointDatabase` that reads from a repository."""
 
     def __init__(
         self, point: RecoveryPoint, definition: Database, rows: list[SegmentRow], cache: _SegmentCache
@@ -532,17 +536,6 @@ class SnapshotDatabase:
             self._cache.add(segment.row, stored)
             yield segment.row, stored
 
-    def read_key_owners(self, index_id: int) -> Iterator[list[KeyOwner]]:
-        """Yield the key owner pages of a DICTIONARY index.
-
-        By default, a key belongs to the highest record id with that key. These pages list only the exceptions.
-        """
-        first = max(index_id << OWNER_PAGE_BITS, 1)
-        last = ((index_id + 1) << OWNER_PAGE_BITS) - 1
-        start = bisect_left(self._snapshot_rows, (DATABASE_PAGE, first), key=_get_page)
-        end = bisect_right(self._snapshot_rows, (DATABASE_PAGE, last), key=_get_page)
-        return map(self._point.decode_key_owners, self._point.read_segments(self._snapshot_rows[start:end]))
-
 
 class _ChangedDatabase(SnapshotDatabase):
     """A database that changed after the snapshot. Single records can be read without merging its pages."""
@@ -586,17 +579,6 @@ class _ChangedDatabase(SnapshotDatabase):
         except ValueError as error:
             raise ChangesDoNotFit(snapshot_id=self._point.snapshot.snapshot_id, detail=error) from error
         return values
-
-    def read_key_owners(self, index_id: int) -> Iterator[list[KeyOwner]]:
-        """Yield the key owners in the snapshot, followed by the changed owners. Later lists override earlier ones."""
-        definition = next(index for index in self.definition.indexes if index.id == index_id)
-        clusters = set(Schema(self.definition).list_cluster_ids(definition.class_name))
-        for owners in chain(super().read_key_owners(index_id), self._changed.read_key_owners(index_id)):
-            # Up to 0.7.0 and below level 6, a record cluster can leave the index without a log of the affected keys.
-            rids = {rid for _, rid in owners if rid and rid[0] in clusters}
-            doubtful = {rid for rid in rids if rid[0] in self._changed.dropped_clusters}
-            rids -= {rid for rid in doubtful if not self.get_records([rid])}
-            yield [(key, rid if rid in rids else None) for key, rid in owners]
 
 
 def _select_page(rows: list[SegmentRow], page: tuple[int, int]) -> list[SegmentRow]:

@@ -5,20 +5,23 @@ merges the collected changes into the pages that its callers read.
 """
 
 import struct
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from itertools import batched
 from pathlib import Path
 
 import msgspec
 from msgspec.structs import replace
 
 from quiesce.errors import ChangesDoNotFit, QuiesceError, TooManyChanges
+from quiesce.indexing import is_dictionary, is_updated_by_writes
 from quiesce.records.changes import ChangePosition
+from quiesce.records.schema import Schema
 from quiesce.text import format_size
-from quiesce.v1.changes_pb2 import AccountChange, Change
+from quiesce.v1.changes_pb2 import AccountChange, Change, DefinitionChange
 from quiesce.v1.databases_pb2 import Database
 from quiesce_core.repository.snapshots import changed_pages
-from quiesce_core.repository.snapshots.changed_pages import ChangedPages, Extent, SpillFile
+from quiesce_core.repository.snapshots.changed_pages import ChangedPage, ChangedPages, Extent, SpillFile
 from quiesce_core.snapshot.checksums import RecordTally, tally_table
 from quiesce_core.snapshot.manifest import MAX_NAMED_INDEXES, NO_DIGEST, DatabaseSummary, Manifest, UnbuiltIndex
 from quiesce_core.snapshot.pages import KeyOwner, PageTable
@@ -28,6 +31,21 @@ _OWNER_OVERHEAD_BYTES = 200
 _OWNERS = msgspec.msgpack.Decoder(list[KeyOwner])
 # A restore writes key owners in batches of this size.
 _OWNERS_PER_CHUNK = 10_000
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterMove:
+    """A schema change that may have moved record clusters into or out of a DICTIONARY index. See key_owners.py."""
+
+    # The record clusters that contained records just before the change.
+    filled: frozenset[int]
+    # The filled record clusters that the index covered before and after the change. `before` is None if it follows from
+    # the snapshot's definition, which the replay does not read.
+    before: frozenset[int] | None
+    after: frozenset[int]
+    # The `dropped_clusters` and the changed pages of the database just before the change.
+    dropped_earlier: frozenset[int]
+    changed_pages: dict[tuple[int, int], ChangedPage]
 
 
 @dataclass(slots=True)
@@ -51,13 +69,25 @@ class ReplayedDatabase:
     # The snapshot's records in these record clusters are gone, even if the id was reused afterwards.
     dropped_clusters: set[int] = field(default_factory=set)
     pages: dict[int, ChangedPages] = field(default_factory=dict)
-    # By index id: the changed owners of DICTIONARY keys that are still in memory, and the batches already spilled.
+    # By index id: the changed owners of DICTIONARY keys that are still in memory.
     buffered_owners: dict[int, dict[bytes, tuple[int, int] | None]] = field(default_factory=dict)
-    spilled_owners: dict[int, list[Extent]] = field(default_factory=dict)
+    # By index id, in log order: the spilled batches of changed owners, and the moves between them.
+    owner_events: dict[int, list[Extent | ClusterMove]] = field(default_factory=dict)
 
-    def read_key_owners(self, index_id: int) -> Iterator[list[KeyOwner]]:
-        """Yield the changed key owners of a DICTIONARY index. Later lists override earlier ones."""
-        return (_OWNERS.decode(self.file.read(extent)) for extent in self.spilled_owners.get(index_id, ()))
+    def find_changed_pages(self) -> dict[tuple[int, int], ChangedPage]:
+        """Return the changes that were spilled so far, by record cluster and page number."""
+        return {
+            (cluster, number): page for cluster, pages in self.pages.items() for number, page in pages.spilled.items()
+        }
+
+    def spill_owners(self, owners: Mapping[bytes, tuple[int, int] | None]) -> list[Extent]:
+        """Write key owners to the temporary file, in batches for `read_owners`."""
+        batches = batched(owners.items(), _OWNERS_PER_CHUNK, strict=False)
+        return [self.file.append(msgspec.msgpack.encode(batch)) for batch in batches]
+
+    def read_owners(self, batch: Extent) -> list[KeyOwner]:
+        """Return one batch of key owners."""
+        return _OWNERS.decode(self.file.read(batch))
 
 
 class ChangeReplay:
@@ -156,6 +186,7 @@ class ChangeReplay:
             return self.databases.pop(change.database_id)
 
         database = self.databases[change.database_id]
+        self._record_cluster_moves(database, schema)
         database.name = change.database
         # Copy the definition, because a reference to a submessage would keep the whole change file in memory.
         database.definition = Database()
@@ -167,6 +198,22 @@ class ChangeReplay:
             database.tallies.pop(cluster, None)
             database.pages.pop(cluster, None)
         return database
+
+    def _record_cluster_moves(self, database: ReplayedDatabase, change: DefinitionChange) -> None:
+        """Remember the current records, if a schema change may move some of them into or out of a DICTIONARY index."""
+        filled = frozenset(cluster for cluster, tally in database.tallies.items() if tally.records)
+        after_by_index = _map_dictionary_clusters(change.definition, filled.difference(change.dropped_clusters))
+        before_by_index: Mapping[int, frozenset[int] | None] = dict.fromkeys(after_by_index)
+        if database.definition is not None:
+            before_by_index = _map_dictionary_clusters(database.definition, filled)
+        for index_id, after in after_by_index.items():
+            # A new index chooses the same owners as a rebuild, so it counts as unchanged.
+            before = before_by_index.get(index_id, after)
+            if before != after and filled:
+                self._spill()
+                dropped_earlier = frozenset(database.dropped_clusters)
+                move = ClusterMove(filled, before, after, dropped_earlier, database.find_changed_pages())
+                database.owner_events.setdefault(index_id, []).append(move)
 
     def _build_error(self, change: Change, problem: str) -> QuiesceError:
         detail = f"the change at log position {ChangePosition.from_message(change.position)} {problem}"
@@ -182,11 +229,7 @@ class ChangeReplay:
                 pages.spill()
             while database.buffered_owners:
                 index_id, owners = database.buffered_owners.popitem()
-                items = list(owners.items())
-                database.spilled_owners.setdefault(index_id, []).extend(
-                    self.file.append(msgspec.msgpack.encode(items[start : start + _OWNERS_PER_CHUNK]))
-                    for start in range(0, len(items), _OWNERS_PER_CHUNK)
-                )
+                database.owner_events.setdefault(index_id, []).extend(database.spill_owners(owners))
         self._buffered_bytes = 0
 
     def finish(self, until: ChangePosition) -> Manifest:
@@ -229,3 +272,10 @@ class ChangeReplay:
             return [index for index in self._snapshot.source.unbuilt_indexes if index.database == database.name]
         indexes = (index for index in database.definition.indexes if index.HasField("build"))
         return [UnbuiltIndex(database.name, index.name, bool(index.build.failure)) for index in indexes]
+
+
+def _map_dictionary_clusters(definition: Database, clusters: frozenset[int]) -> dict[int, frozenset[int]]:
+    """Map the id of each DICTIONARY index that writes update to the subset of `clusters` that it covers."""
+    schema = Schema(definition)
+    indexes = (index for index in definition.indexes if is_dictionary(index) and is_updated_by_writes(index))
+    return {index.id: clusters.intersection(schema.list_cluster_ids(index.class_name)) for index in indexes}

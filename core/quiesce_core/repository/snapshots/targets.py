@@ -473,9 +473,13 @@ def _describe_point_with_fallback(
     timeline: Timeline, base: RecoveryBase, position: ChangePosition, time_ms: int
 ) -> ResolvedTarget:
     """Like `_describe_point`, but also record the previous snapshot that can reach the position, as a fallback."""
-    point = _describe_point(timeline.archive, base.snapshot, position, time_ms)
-    earlier = [other.snapshot.snapshot_id for other in timeline.list_joined_bases(base) if other.start < base.start]
-    point.fallback_snapshot_id = earlier[-1] if earlier else ""
+    snapshot = base.snapshot
+    earlier = [other.snapshot for other in timeline.list_joined_bases(base) if other.start < base.start]
+    while earlier and position > base.start and snapshot.source.may_lack_key_owners:
+        # The changes after an earlier snapshot contain the missing owners.
+        snapshot = earlier.pop()
+    point = _describe_point(timeline.archive, snapshot, position, time_ms)
+    point.fallback_snapshot_id = earlier[-1].snapshot_id if earlier else ""
     return point
 
 
