@@ -110,6 +110,20 @@ def read_expected(version: str) -> Mapping[str, Any]:
     return expected
 
 
+def assert_preserved(actual: Any, recorded: Any, path: str = "") -> None:
+    """Check that `actual` has all recorded values. A dictionary may have more keys, because messages gain fields."""
+    if isinstance(recorded, dict):
+        assert recorded.keys() <= actual.keys(), path
+        for key, value in recorded.items():
+            assert_preserved(actual[key], value, f"{path}/{key}")
+    elif isinstance(recorded, list):
+        assert len(actual) == len(recorded), path
+        for index, value in enumerate(recorded):
+            assert_preserved(actual[index], value, f"{path}/{index}")
+    else:
+        assert actual == recorded, path
+
+
 def unpack_site(version: str, root: Path) -> tuple[Site, Mapping[str, Any]]:
     """Unpack a site, and return it with the content of `expected.json`.
 

@@ -38,6 +38,7 @@ from tests.compat.upgrade.site_files import (
     PASSWORD,
     SITES,
     Site,
+    assert_preserved,
     read_expected,
     running,
     unpack_site,
@@ -54,20 +55,6 @@ EARLIER_POINTS = [(version, name) for version in VERSIONS for name in read_expec
 def test_each_published_release_has_a_recorded_site() -> None:
     published = sorted(release.version for release in read_releases().values() if release.commit)
     assert published == VERSIONS, "Record it with: .venv/bin/python -m tests.compat.upgrade.record_site VERSION"
-
-
-def assert_preserved(actual: Any, recorded: Any, path: str = "") -> None:
-    """Check that `actual` has all recorded values. A dictionary may have more keys, because messages gain fields."""
-    if isinstance(recorded, dict):
-        assert recorded.keys() <= actual.keys(), path
-        for key, value in recorded.items():
-            assert_preserved(actual[key], value, f"{path}/{key}")
-    elif isinstance(recorded, list):
-        assert len(actual) == len(recorded), path
-        for index, value in enumerate(recorded):
-            assert_preserved(actual[index], value, f"{path}/{index}")
-    else:
-        assert actual == recorded, path
 
 
 def run(site: Site, *arguments: object) -> str:
