@@ -879,8 +879,15 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "schema-change-hides-key-owners",
         breaks="a DICTIONARY key that lost its owner in a DROP CLASS has an owner after a restore",
         kill="pytest tests/integration/core/repository/test_key_owners.py -k dropped",
-        where="quiesce_node.state.databases:_update_existing_indexes",
-        changes={"logs_moved_keys(working.state.level)": "False"},
+        where="quiesce_core.repository.snapshots.replay:ChangeReplay._record_cluster_moves",
+        changes={"before != after and filled": "False"},
+    ),
+    Mutant(
+        "snapshot-omits-owners-of-a-build",
+        breaks="a DICTIONARY key has another owner after a restore from a snapshot during its index's build",
+        kill="pytest tests/integration/core/repository/test_key_owners.py -k during_a_build",
+        where="quiesce_node.store.checkpoint_reader:SnapshotReader._list_dictionaries",
+        changes={"self.level < BUILD_OWNERS_LEVEL": "True"},
     ),
     Mutant(
         "latest-ignores-unarchived-writes",
