@@ -69,8 +69,8 @@ def fill_class(client: Client, database: str, class_name: str, records: int, tex
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    # With this grace period, a drain that ends reads does so at once.
-    options = {"drain-grace": "10ms"}
+    # With this grace period, a drain that ends reads does so at once. Paused readers must outlast a slow machine.
+    options = {"drain-grace": "10ms", "scan-stall": "10min"}
     with Cluster(tmp_path_factory.mktemp("unnoticed"), metrics=True, node_options=options) as running:
         with running.client() as client:
             client.create_database(EMPTY)

@@ -18,6 +18,7 @@ from quiesce.errors import (
     PartOfOtherDatabase,
     QuiesceError,
     RecordsConflict,
+    RecoveryUnfinished,
 )
 from quiesce.v1.records_pb2 import RECORD_KIND_DOCUMENT, Operation, Put
 from quiesce_core.base import failpoints
@@ -148,7 +149,7 @@ def check_wrong_update(site: Production, client: Client) -> None:
 
 
 def check_dropped_class_with_takeover(site: Production, client: Client) -> None:
-    """The coordinator dies after the first step of a large part. The other one does the rest."""
+    """The coordinator dies after the first step of a large part. The rest needs `--force` without a change log."""
     old = read_documents(client, "Item")
     paused = site.operator / "paused"
     first_host, second_host = (host for host in site.hosts.values() if "coordinator" in host.daemons)
@@ -168,10 +169,9 @@ def check_dropped_class_with_takeover(site: Production, client: Client) -> None:
     assert 0 < len(read_documents(client, "Item")) < ITEMS
     site.start(second)
     site.wait_for_coordinator()
-    job = site.run_json("jobs", "show", "--watch", json.loads(answer.output.splitlines()[-1])["id"])
-    assert job["state"] == "succeeded"
-    # Each loss of the coordinator's lease adds an attempt, also if its cause is an election of the nodes.
-    assert job["attempts"] >= 2
+    job_id = json.loads(answer.output.splitlines()[-1])["id"]
+    refused(site.try_run("jobs", "show", "--watch", job_id), RecoveryUnfinished, "writes are unknown", "--force")
+    site.run(*RECOVER, "--class", "Item", "--yes", "--force")
     assert read_documents(client, "Item") == old
     assert len(client.database(DATABASE).lookup("Item.number", [[ITEMS - 1]])[0]) == 1
 
