@@ -5,8 +5,9 @@ Errors reach Python and gRPC callers too, so they name an argument as Python doe
 """
 
 import re
-import shlex
 from collections.abc import Sequence
+
+from quiesce.text import join_shell_words
 
 # Other names are left alone, because an error may also quote the user's own text, such as an SQL condition.
 OPTIONS_BY_ARGUMENT = {
@@ -66,7 +67,7 @@ def format_choices(choices: str, argument: str, words: Sequence[str]) -> str:
         for previous, word in zip(["", *words], words, strict=False)
         if option not in (previous, word.partition("=")[0])
     ]
-    return choice.sub(lambda match: f"{match[1]}`{shlex.join(['quiesce', *other_words, option, match[2]])}`", choices)
+    return choice.sub(lambda match: f"{match[1]}`{join_shell_words(['quiesce', *other_words, option, match[2]])}`", choices)
 
 
 def _format_option(match: re.Match[str]) -> str:
