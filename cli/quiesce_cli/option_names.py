@@ -67,7 +67,9 @@ def format_choices(choices: str, argument: str, words: Sequence[str]) -> str:
         for previous, word in zip(["", *words], words, strict=False)
         if option not in (previous, word.partition("=")[0])
     ]
-    return choice.sub(lambda match: f"{match[1]}`{join_shell_words(['quiesce', *other_words, option, match[2]])}`", choices)
+    return choice.sub(
+        lambda match: f"{match[1]}`{join_shell_words(['quiesce', *other_words, option, match[2]])}`", choices
+    )
 
 
 def _format_option(match: re.Match[str]) -> str:
