@@ -2150,6 +2150,7 @@ class SnapshotDetails(Model[snapshots_pb2.SnapshotDetails], message=snapshots_pb
         point: ``ResolvedTarget | None``. The recovery point that `at` resolves to.
         sole_base_end: ``datetime | None``. The end of the period that can be restored only from this snapshot. None if
             there is no such period.
+        origin: ``DataOrigin | None``.
     """
 
     id: str
@@ -2179,6 +2180,7 @@ class SnapshotDetails(Model[snapshots_pb2.SnapshotDetails], message=snapshots_pb
     manifest: str
     point: ResolvedTarget | None
     sole_base_end: datetime | None
+    origin: DataOrigin | None
 
 
 class SnapshotExplanation(Model[snapshots_pb2.SnapshotExplanation], message=snapshots_pb2.SnapshotExplanation):

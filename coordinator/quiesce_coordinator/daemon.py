@@ -249,6 +249,7 @@ class RunningCoordinator:
             context.policies.is_archive_paused,
             self._archiver_link,
             lambda: self._main_repository.find_archive_repository(),  # noqa: PLW0108 - it is created after the jobs
+            lambda request: self._main_repository.find_repository(request),  # noqa: PLW0108
         )
         processes = RecoveryProcesses(
             cluster=config.cluster,

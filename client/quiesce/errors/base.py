@@ -163,7 +163,11 @@ class QuiesceError(Exception):
 
     def message(self) -> str:
         """Return the message with the fields filled in."""
-        return _MessageFormatter().vformat(self._choose_template(), (), self.fields)
+        template = self._choose_template()
+        if "other_repository" in self.fields:
+            # Any error about a backup that was not found can say where it is.
+            template += ' That backup is in repository {other_repository}, so use `repository="{other_repository}"`.'
+        return _MessageFormatter().vformat(template, (), self.fields)
 
     def _choose_template(self) -> str:
         return self.template

@@ -39,6 +39,7 @@ class SnapshotRecordsStub(object):
     ancestor with the same cluster name is treated as this cluster, up to the log index at which it was restored.
 
     `repository` is a name from the coordinator's configuration, as in `Snapshots`. It defaults to the main repository.
+    For the target `end`, Open may choose another one, so pass its `origin.repository` in the later calls.
     """
 
     def __init__(self, channel):
@@ -107,6 +108,7 @@ class SnapshotRecordsServicer(object):
     ancestor with the same cluster name is treated as this cluster, up to the log index at which it was restored.
 
     `repository` is a name from the coordinator's configuration, as in `Snapshots`. It defaults to the main repository.
+    For the target `end`, Open may choose another one, so pass its `origin.repository` in the later calls.
     """
 
     def ListRepositories(self, request, context):
@@ -250,6 +252,7 @@ class SnapshotRecords(object):
     ancestor with the same cluster name is treated as this cluster, up to the log index at which it was restored.
 
     `repository` is a name from the coordinator's configuration, as in `Snapshots`. It defaults to the main repository.
+    For the target `end`, Open may choose another one, so pass its `origin.repository` in the later calls.
     """
 
     @staticmethod

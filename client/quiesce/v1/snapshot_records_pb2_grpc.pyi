@@ -40,6 +40,7 @@ class SnapshotRecordsStub:
     ancestor with the same cluster name is treated as this cluster, up to the log index at which it was restored.
 
     `repository` is a name from the coordinator's configuration, as in `Snapshots`. It defaults to the main repository.
+    For the target `end`, Open may choose another one, so pass its `origin.repository` in the later calls.
     """
 
     @_typing.overload
@@ -93,6 +94,7 @@ class SnapshotRecordsAsyncStub(SnapshotRecordsStub):
     ancestor with the same cluster name is treated as this cluster, up to the log index at which it was restored.
 
     `repository` is a name from the coordinator's configuration, as in `Snapshots`. It defaults to the main repository.
+    For the target `end`, Open may choose another one, so pass its `origin.repository` in the later calls.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -142,6 +144,7 @@ class SnapshotRecordsServicer(metaclass=_abc_1.ABCMeta):
     ancestor with the same cluster name is treated as this cluster, up to the log index at which it was restored.
 
     `repository` is a name from the coordinator's configuration, as in `Snapshots`. It defaults to the main repository.
+    For the target `end`, Open may choose another one, so pass its `origin.repository` in the later calls.
     """
 
     @_abc_1.abstractmethod

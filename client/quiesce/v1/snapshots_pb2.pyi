@@ -465,7 +465,7 @@ class GetSnapshotRequest(_message.Message):
     """
     @_builtins.property
     def at(self) -> _recovery_target_pb2.RecoveryTarget:
-        """Return the base snapshot for restoring this target."""
+        """Return the base snapshot for restoring this target. Without `repository`, all are compared, as in a restore."""
 
     def __init__(
         self,
@@ -494,6 +494,7 @@ class SnapshotDetails(_message.Message):
     MANIFEST_FIELD_NUMBER: _builtins.int
     POINT_FIELD_NUMBER: _builtins.int
     SOLE_BASE_END_MS_FIELD_NUMBER: _builtins.int
+    ORIGIN_FIELD_NUMBER: _builtins.int
     manifest: _builtins.bytes
     """The manifest, exactly as stored in the repository. For callers who may not read all databases, its policies are
     reduced to their names.
@@ -508,6 +509,8 @@ class SnapshotDetails(_message.Message):
     def point(self) -> _recovery_target_pb2.ResolvedTarget:
         """The recovery point that `at` resolves to."""
 
+    @_builtins.property
+    def origin(self) -> _recovery_target_pb2.DataOrigin: ...
     def __init__(
         self,
         *,
@@ -515,10 +518,11 @@ class SnapshotDetails(_message.Message):
         manifest: _builtins.bytes = ...,
         point: _recovery_target_pb2.ResolvedTarget | None = ...,
         sole_base_end_ms: _builtins.int = ...,
+        origin: _recovery_target_pb2.DataOrigin | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["point", b"point", "summary", b"summary"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["origin", b"origin", "point", b"point", "summary", b"summary"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["manifest", b"manifest", "point", b"point", "sole_base_end_ms", b"sole_base_end_ms", "summary", b"summary"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["manifest", b"manifest", "origin", b"origin", "point", b"point", "sole_base_end_ms", b"sole_base_end_ms", "summary", b"summary"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -170,21 +170,24 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         `point` is the position in the archive that `request.at` resolves to, or None for a plain snapshot. The
         returned manifest is reduced to this database, because the caller may not have access to the others.
         """
-        repository = self._repositories.get(request.repository)
         lineage = await self._fetch_lineage()
         require_snapshot_id(request.snapshot_id)
-        wanted = PointRequest(
+        point_request = PointRequest(
             request.snapshot_id,
             request.at if request.HasField("at") else None,
             request.source_cluster,
+            repository=request.repository,
             database=request.database,
             lineage=lineage,
             is_visible=_build_visibility_filter(lineage),
         )
-        chosen = await self._run_for_caller(repository, partial(self._statements.choose_point, repository, wanted))
+        repository = await self._statements.find_repository(point_request)
+        choose = partial(self._statements.choose_point, repository, point_request)
+        chosen = await self._run_for_caller(repository, choose)
         point = chosen.point
         # The request may specify `latest` or a label, which must be resolved only once.
         request.snapshot_id = chosen.snapshot.snapshot_id
+        request.repository = repository.name
         caller = CALLER.get()
 
         def build_response(opened: _OpenDatabase, closed: SecurityClasses) -> messages.OpenSnapshotDatabaseResponse:

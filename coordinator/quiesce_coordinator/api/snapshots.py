@@ -42,6 +42,7 @@ from quiesce_coordinator.jobs.restore import (
     survey_new_members,
 )
 from quiesce_coordinator.repositories.access import RepositoryHandle, require_snapshot_id
+from quiesce_coordinator.repositories.other_repositories import report_lag, suggest_other_repository
 from quiesce_coordinator.scheduling.policies import list_copy_routes
 from quiesce_coordinator.scheduling.store import PolicyStore
 from quiesce_coordinator.upkeep.expiry import explain_expiry
@@ -59,7 +60,7 @@ from quiesce_coordinator.visibility import (
 from quiesce_core.repository import Repository, markers
 from quiesce_core.repository.maintenance.summary import read_snapshot_details
 from quiesce_core.repository.removal import pin_snapshot, read_pin_reasons, remove_for_operator, unpin_snapshot
-from quiesce_core.repository.snapshots.choice import choose_point
+from quiesce_core.repository.snapshots.choice import ChosenPoint, PointRequest, choose_point
 from quiesce_core.repository.snapshots.restore_check import check_restorable
 from quiesce_core.repository.snapshots.restore_plan import (
     PlannedRestore,
@@ -147,18 +148,28 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
 
     async def Get(self, request: snapshots_pb2.GetSnapshotRequest, context: Context) -> snapshots_pb2.SnapshotDetails:
         """Return the details of a snapshot. With `at`, return the base snapshot for that recovery target."""
-        repository = self._repositories.get(request.repository)
-        snapshot_id = require_snapshot_id(request.snapshot_id)
-        cluster = request.source_cluster
-        if request.id_only:
-            full_id = await self._find_snapshot_id(repository, snapshot_id, cluster)
-            return snapshots_pb2.SnapshotDetails(summary=snapshots_pb2.SnapshotSummary(id=full_id))
-        at = request.at if request.HasField("at") else None
-        details = await repository.run(
-            lambda opened: read_snapshot_details(opened, snapshot_id, cluster, at, with_window=request.with_window)
-        )
+        name = require_snapshot_id(request.snapshot_id)
+        if request.HasField("at") and not request.id_only:
+            point_request = PointRequest(name, request.at, request.source_cluster, repository=request.repository)
+            chosen = await self._choose_like_restore(point_request)
+            if request.repository and request.at.end:
+                report_lag(chosen, point_request)
+            repository = self._repositories.get(chosen.repository_name)
+            details = await repository.run_blocking(
+                partial(read_snapshot_details, chosen, with_window=request.with_window)
+            )
+        else:
+            async with self._find_snapshot(request.repository, name, request.source_cluster) as (repository, full_id):
+                if request.id_only:
+                    return snapshots_pb2.SnapshotDetails(summary=snapshots_pb2.SnapshotSummary(id=full_id))
+
+                def read_details(opened: Repository) -> snapshots_pb2.SnapshotDetails:
+                    snapshot = ChosenPoint(repository.name, opened, opened.read_manifest(full_id), point=None)
+                    return read_snapshot_details(snapshot, with_window=request.with_window)
+
+                details = await repository.run(read_details)
         if not is_snapshot_visible(details.summary):
-            raise UnknownSnapshot(snapshot_id=snapshot_id, repository=repository.location)
+            raise UnknownSnapshot(snapshot_id=name, repository=repository.location)
         details.summary.CopyFrom(restrict_snapshot(details.summary))
         hide_texts(details.point, "warnings")
         details.manifest = _redact_manifest(details.manifest)
@@ -171,8 +182,8 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
 
         The verification runs in a worker thread, and `feed` carries its progress to this handler.
         """
-        repository = self._repositories.get(request.repository)
-        snapshot_id = require_snapshot_id(request.snapshot_id)
+        async with self._find_snapshot(request.repository, request.snapshot_id) as found:
+            repository, snapshot_id = found
         loop = asyncio.get_running_loop()
         feed = ProgressFeed[VerifyProgress]()
         reported_at = 0.0
@@ -261,17 +272,17 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
         if request.repository:
             request.repository = self._repositories.get(request.repository).name
         require_snapshot_id(request.snapshot_id)
-        run_on_all = partial(self._repositories.run_on_all, request.repository)
         check_members(request.members)
         try:
             survey = await _survey_restore_nodes(request)
         except RestoreNodeUnreachable:
             # Callers wait for nodes that are still starting, which is pointless if there is nothing to restore.
             with contextlib.suppress(SeveralClusters, DamagedObject):
-                await run_on_all(partial(choose_point, request=replace(build_point_request(request), target=None)))
+                await self._choose_like_restore(replace(build_point_request(request), target=None))
             raise
-        plan = await run_on_all(
-            lambda opened: plan_restore(opened, request, nodes=survey.waiting.values(), earlier=survey.earlier_request)
+        plan = await self._repositories.run_on_all(
+            request.repository,
+            lambda opened: plan_restore(opened, request, nodes=survey.waiting.values(), earlier=survey.earlier_request),
         )
         repository = self._repositories.get(plan.repository_name)
         node_request = choose_node_request(build_node_request(plan, repository, request), survey)
@@ -320,10 +331,10 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
         Normally the snapshot's policy decides. If neither a policy of this cluster nor a `keep_for` applies, it is
         always kept, and the response lists its pins and the reason why it is unmanaged.
         """
-        repository = self._repositories.get(request.repository)
         now_ms = self._clock()
-        manifest = await repository.find_manifest(require_snapshot_id(request.snapshot_id))
-        if not (manifest.complete or is_selection_visible([database.name for database in manifest.databases])):
+        async with self._find_snapshot(request.repository, request.snapshot_id) as (repository, snapshot_id):
+            manifest = await repository.find_manifest(snapshot_id)
+        if not _is_manifest_visible(manifest):
             raise UnknownSnapshot(snapshot_id=request.snapshot_id, repository=repository.location)
 
         decision: retention_pb2.RetentionDecision | None = None
@@ -392,25 +403,42 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
                 await self._monitor.check_repository(repository.location)
         return snapshots_pb2.DeleteSnapshotResponse(snapshot_id=snapshot_id)
 
-    async def _find_snapshot_id(self, repository: RepositoryHandle, name: str, source_cluster: str = "") -> str:
-        """Resolve a name. A short id may also refer to a snapshot that is reported as missing."""
-        lineage = None
-        if name == LATEST and not source_cluster:
-            # A pin must not protect a trial's snapshot in place of the cluster's own. Without a running cluster,
-            # `latest` means the same as in a restore.
+    @contextlib.asynccontextmanager
+    async def _find_snapshot(
+        self, repository_name: str, name: str, source_cluster: str = ""
+    ) -> AsyncIterator[tuple[RepositoryHandle, str]]:
+        """Yield a snapshot's repository and full id. If the block does not find it there, the error says where it is.
+
+        `latest` prefers the cluster's own snapshots to those of a trial. Without a running cluster, it means the same
+        as in a restore. A short id may also refer to a snapshot that is reported as missing.
+        """
+        repository = self._repositories.get(repository_name)
+        request = PointRequest(require_snapshot_id(name), source_cluster=source_cluster)
+        if name == LATEST:
             with contextlib.suppress(QuiesceError, TimeoutError):
                 async with asyncio.timeout(QUICK_TIMEOUT_S):
-                    lineage = await self._lineage_checker.fetch_lineage()
+                    request = replace(request, lineage=await self._lineage_checker.fetch_lineage())
+            if request.lineage is None and not repository_name:
+                chosen = await self._choose_like_restore(request)
+                yield self._repositories.get(chosen.repository_name), chosen.snapshot.snapshot_id
+                return
         missing_ids = {summary.id for summary in self._monitor.list_missing(repository.location, ())}
-        return await repository.find_snapshot_id(
-            require_snapshot_id(name), source_cluster, lineage, missing_ids=missing_ids
-        )
+        async with suggest_other_repository(repository, replace(request, is_visible=_is_manifest_visible)):
+            full_id = await repository.find_snapshot_id(name, source_cluster, request.lineage, missing_ids=missing_ids)
+            yield repository, full_id
+
+    async def _choose_like_restore(self, request: PointRequest) -> ChosenPoint:
+        """Call `choose_point` with all configured repositories."""
+        if request.repository:
+            request = replace(request, repository=self._repositories.get(request.repository).name)
+        return await self._repositories.run_on_all(request.repository, partial(choose_point, request=request))
 
     async def _find_id_for_removal(self, repository: RepositoryHandle, name: str) -> str:
         """Resolve the name of a snapshot to delete or unpin. `latest` is unknown here, because it can change."""
         if name == LATEST:
             raise UnknownSnapshot(snapshot_id=name, repository=repository.location)
-        return await self._find_snapshot_id(repository, name)
+        async with self._find_snapshot(repository.name, name) as (_, snapshot_id):
+            return snapshot_id
 
     async def Pin(
         self, request: snapshots_pb2.PinSnapshotRequest, context: Context
@@ -430,9 +458,8 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
             repository.read_manifest(snapshot_id)
             pin_snapshot(repository, snapshot_id, request.reason, owner=author, now_ms=now_ms)
 
-        repository = self._repositories.get(request.repository)
-        snapshot_id = await self._find_snapshot_id(repository, request.snapshot_id)
-        await repository.run(pin_in_repository)
+        async with self._find_snapshot(request.repository, request.snapshot_id) as (repository, snapshot_id):
+            await repository.run(pin_in_repository)
         await self._pruner.copy_pins(repository.location)
         # Only a pin that a check has seen can be missed later.
         self._queue.request(WorkKind.CHECK)
@@ -485,6 +512,10 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
         await repository.accept(Protection(request.id, request.encrypted, request.lock_days))
         self._queue.request(WorkKind.COPY_SNAPSHOTS)
         return await repository.get_status(request.repository)
+
+
+def _is_manifest_visible(manifest: Manifest) -> bool:
+    return manifest.complete or is_selection_visible([database.name for database in manifest.databases])
 
 
 async def _survey_restore_nodes(request: snapshots_pb2.RestoreSnapshotRequest) -> NewMembers:

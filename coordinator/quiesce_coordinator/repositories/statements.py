@@ -10,6 +10,7 @@ import threading
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from functools import partial
 
 from quiesce.durations import POLL_S
 from quiesce.errors import (
@@ -24,6 +25,7 @@ from quiesce.errors import (
     RecoveryTooLarge,
     StatementRunning,
     StatementUnfinished,
+    UnknownSnapshot,
 )
 from quiesce.limits import ARCHIVE_WAIT_S, RECOVERY_S
 from quiesce.records.changes import ChangePosition, format_statement_id
@@ -38,6 +40,7 @@ from quiesce_coordinator.cluster_state.change_log import fetch_change_log, is_un
 from quiesce_coordinator.repositories.access import RepositoryHandle
 from quiesce_coordinator.repositories.archiver_link import ArchiverLink
 from quiesce_coordinator.repositories.lineage import LineageChecker
+from quiesce_coordinator.repositories.other_repositories import report_lag, suggest_other_repository
 from quiesce_core.base.cluster_role import build_read_only_error
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
 from quiesce_core.base.waiting import poll_until
@@ -51,8 +54,7 @@ from quiesce_core.repository.archive.history import ClusterHistory, open_history
 from quiesce_core.repository.archive.search import MAX_STATEMENT_PAUSE_MS
 from quiesce_core.repository.archive.window import compute_window
 from quiesce_core.repository.snapshots.choice import ChosenPoint, PointRequest, choose_point
-from quiesce_core.repository.snapshots.copies import RepositorySource
-from quiesce_core.repository.snapshots.names import SnapshotFilter, resolve_name
+from quiesce_core.repository.snapshots.names import SnapshotFilter
 from quiesce_core.repository.snapshots.targets import resolve_position
 from quiesce_core.repository.storage.gateway import ReadAbandoned
 from quiesce_core.server.access import CALLER, get_caller_grant, has_right
@@ -70,7 +72,8 @@ class StatementSearch:
     """Finds statements and times in the archive of the running cluster. Searches raise ChangeLogOff and NoArchive.
 
     `is_archive_paused` returns whether the policy with continuous backup is paused. `find_archive_repository` returns
-    that policy's repository, or None if there is no such policy or only one repository.
+    that policy's repository, or None if there is no such policy or only one repository. `find_repository` returns the
+    repository that a request reads.
     """
 
     def __init__(
@@ -80,12 +83,14 @@ class StatementSearch:
         is_archive_paused: Callable[[], Awaitable[bool]],
         archiver_link: ArchiverLink,
         find_archive_repository: Callable[[], Awaitable[RepositoryHandle | None]],
+        find_repository: Callable[[PointRequest], Awaitable[RepositoryHandle]],
     ) -> None:
         self._client = client
         self._lineage_checker = lineage_checker
         self._is_archive_paused = is_archive_paused
         self._archiver_link = archiver_link
         self.find_archive_repository = find_archive_repository
+        self.find_repository = find_repository
 
     async def choose_point(self, repository: RepositoryHandle, request: PointRequest) -> ChosenPoint:
         """Call `choose_point` for the running cluster, which reads a single repository.
@@ -94,26 +99,32 @@ class StatementSearch:
         window at first. In that case, wait for the archiver and search once more. If archiving is off, stuck or has
         diverged, raise the error of the first search.
 
-        For `end` or a time, the repository is compared with that of continuous backup, which may reach further.
+        `end` is refused if another repository has newer data, unless the user has named `request.repository`.
         """
+        async with suggest_other_repository(repository, request):
+            return await self._choose_archived_point(repository, request)
+
+    async def _choose_archived_point(self, repository: RepositoryHandle, request: PointRequest) -> ChosenPoint:
         target = request.target
-        others: dict[str, RepositorySource] = {}
-        continuous = await self.find_archive_repository() if request.target_kind == "end" or request.time_ms else None
-        if continuous is not None:
-            for other in repository.list_others():
-                # If the archiver is stuck, a snapshot in any repository can be newer than the end of its archive.
-                if request.target_kind == "end" or other.location == continuous.location:
-                    others[other.name] = other.open
+        is_end = request.target_kind == "end"
+        continuous = await self.find_archive_repository() if is_end or request.time_ms else None
+        continuous_name = continuous.name if continuous else ""
+        # If the archiver is stuck, a snapshot in any repository can be newer than the end of its archive.
+        others = {
+            other.name: other.open for other in repository.list_others() if is_end or other.name == continuous_name
+        }
 
         async def resolve(live_log: tuple[str, ChangeLogStatus] | None) -> ChosenPoint:
             """Search the archive. `live_log` is the running cluster's timeline id and change log status, if known.
 
             It can prove that nothing changed after the last archived change, so that a later time is restorable too.
             """
-            wanted = replace(request, live_log=live_log, repository=repository.location)
-            chosen = await repository.run(lambda opened: choose_point({repository.location: opened, **others}, wanted))
-            if continuous is not None and request.target_kind == "end":
-                _report_lag(chosen, repository, continuous.name, request.policy)
+            limited_request = replace(request, live_log=live_log, repository=repository.name)
+            chosen = await repository.run(
+                lambda opened: choose_point({repository.name: opened, **others}, limited_request)
+            )
+            if is_end:
+                report_lag(chosen, request, continuous_name)
             return chosen
 
         try:
@@ -123,7 +134,8 @@ class StatementSearch:
                 raise
             # `time_ms` is 0 if the target is not a time.
             may_be_archived_soon = target.before_statement or 0 < request.time_ms <= clock_ms() + CLOCK_TOLERANCE_MS
-            if may_be_archived_soon:
+            # A snapshot in another repository is ahead of the archive for a few seconds.
+            if may_be_archived_soon or (is_end and repository.name == continuous_name):
                 with contextlib.suppress(ChangeLogOff, NoArchive, ArchiveBehind, ArchiveDiverged):
                     timeline_id = await self._lineage_checker.check_archive(repository)
                     # Once the log's clock has passed the target, no new change can be dated before it.
@@ -190,13 +202,20 @@ class StatementSearch:
         grant = get_caller_grant(request.database)
         database_ids = None if grant is None else set(grant.database_ids)
         current = await self._find_current_names(request)
-        response = await self._search(
-            repository,
-            timeline_id,
-            lambda history: read_history(
-                history, request, is_visible, database_ids, closes_security=closes_security, current=current
-            ),
+        search = partial(
+            read_history,
+            request=request,
+            is_visible=is_visible,
+            database_ids=database_ids,
+            closes_security=closes_security,
+            current=current,
         )
+        lineage = await self._lineage_checker.fetch_lineage()
+        async with contextlib.AsyncExitStack() as hints:
+            for name in filter(None, (request.until_name, request.since_name)):
+                named_point = PointRequest(name, lineage=lineage, is_visible=is_visible)
+                await hints.enter_async_context(suggest_other_repository(repository, named_point))
+            response = await self._search(repository, timeline_id, search)
         response.warnings.extend(warnings)
         return response
 
@@ -238,14 +257,26 @@ class StatementSearch:
         """
         try:
             await self._find_finished_statements(repository, request)
-        except (ChangeLogOff, NoArchive) as error:
+        except (ChangeLogOff, NoArchive, UnknownSnapshot) as error:
             if request.undo.since_fallback_ms or not request.undo.since_name:
                 raise
             # Report a misspelt name first, because the remedy repeats the name.
-            lineage = await self._lineage_checker.fetch_lineage()
-            await repository.run(lambda opened: resolve_name(opened, request.undo.since_name, lineage=lineage))
+            await self._check_undo_name(repository, request)
+            if isinstance(error, UnknownSnapshot):
+                raise
             detail = "continuous backup is off" if isinstance(error, ChangeLogOff) else "this repository has no archive"
             raise build_coverage_error(request.undo.since_name, request.database, detail) from None
+
+    async def _check_undo_name(self, repository: RepositoryHandle, request: RecoverRequest) -> None:
+        """Raise an error unless the repository contains the restore point or snapshot at which an undo begins."""
+        name = request.undo.since_name
+        try:
+            await self.choose_point(repository, PointRequest(name, lineage=await self._lineage_checker.fetch_lineage()))
+        except UnknownSnapshot as error:
+            if "other_repository" not in error.fields:
+                raise
+            refusal = build_coverage_error(name, request.database, f"repository {repository.name} lacks that state")
+            raise refusal.with_fields(other_repository=error.fields["other_repository"]) from None
 
     async def _find_finished_statements(self, repository: RepositoryHandle, request: RecoverRequest) -> None:
         timeline_id = await self._lineage_checker.check_archive(repository)
@@ -387,7 +418,7 @@ class StatementSearch:
         deadline_s = time.monotonic() + RECOVERY_S
         is_abandoned = threading.Event()
 
-        def check_wanted() -> None:
+        def check_may_continue() -> None:
             if is_abandoned.is_set():
                 raise ReadAbandoned
             if time.monotonic() > deadline_s:
@@ -395,25 +426,7 @@ class StatementSearch:
 
         try:
             return await repository.run(
-                lambda opened: search(open_history(Archive(opened, timeline_id, on_read=check_wanted), takeovers))
+                lambda opened: search(open_history(Archive(opened, timeline_id, on_read=check_may_continue), takeovers))
             )
         finally:
             is_abandoned.set()
-
-
-def _report_lag(chosen: ChosenPoint, repository: RepositoryHandle, continuous_name: str, policy: str) -> None:
-    """Warn if `end` may not be the newest data. Refuse that with a policy, whose user has not chosen a repository."""
-    if newer := chosen.newer_copy:
-        lag = (
-            f"repository {repository.name} lags behind repository {newer.name}, which reaches up to "
-            f'{format_time(newer.end_ms)}. For that data, use `repository="{newer.name}"`'
-        )
-    elif continuous_name in chosen.unusable_names:
-        lag = f"repository {continuous_name} may contain newer data, but cannot be read"
-    else:
-        return
-    if policy:
-        detail = f'{lag}. For the older data, use `repository="{repository.name}"`. In either case, omit the policy'
-        raise OutsideRecoveryWindow(repository=repository.location, target="the end of the archive", detail=detail)
-    if chosen.point is not None:
-        chosen.point.warnings.append(lag)

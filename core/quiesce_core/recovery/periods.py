@@ -13,13 +13,8 @@ from quiesce.v1.history_pb2 import GetHistoryRequest
 from quiesce.v1.recovery_job_pb2 import RecoverRequest, UndoSelection
 from quiesce_core.repository.archive.history import ClusterHistory, HistoryPeriod, HistoryPosition
 from quiesce_core.repository.archive.window import compute_window, get_snapshot_position
-from quiesce_core.repository.snapshots.names import (
-    NamedRestorePoint,
-    SnapshotFilter,
-    accept_any_snapshot,
-    is_meant_as_name,
-    resolve_name,
-)
+from quiesce_core.repository.snapshots.choice import PointRequest, choose_point_in
+from quiesce_core.repository.snapshots.names import SnapshotFilter, accept_any_snapshot, is_meant_as_name
 from quiesce_core.snapshot.lineage import Lineage
 
 PeriodRequest = GetHistoryRequest | UndoSelection
@@ -107,19 +102,17 @@ def locate_name(
     """Return the state that a restore point, a label or a snapshot id stands for, or None if it is in another history.
 
     Raises:
-        QuiesceError: see `resolve_name`.
+        QuiesceError: see `choose_point`.
     """
-    named = resolve_name(history.repository, name, lineage=_find_lineage(history), is_visible=is_visible)
-    if isinstance(named, NamedRestorePoint):
-        message = TimelinePosition(timeline_id=named.timeline.id, position=named.position.to_message())
-        position = history.decode_position(message)
-        return None if position is None else NamedState(position, named.time_ms, is_in_archive=True)
-
-    snapshot = history.repository.read_manifest(named.snapshot_id)
-    message = TimelinePosition(timeline_id=snapshot.timeline_id, position=get_snapshot_position(snapshot).to_message())
-    position = history.decode_position(message)
+    request = PointRequest(name, lineage=_find_lineage(history), is_visible=is_visible)
+    chosen = choose_point_in(history.repository, request)
+    snapshot = chosen.snapshot
+    log_position = chosen.point.position if chosen.point else get_snapshot_position(snapshot).to_message()
+    position = history.decode_position(TimelinePosition(timeline_id=snapshot.timeline_id, position=log_position))
     if position is None:
         return None
+    if chosen.point is not None:
+        return NamedState(position, chosen.point.time_ms, is_in_archive=True)
     # A cluster that was rolled back reuses its positions, so the snapshot may still come from another log.
     base = history.timelines[position.timeline_index].build_base(snapshot)
     return None if base is None else NamedState(position, base.start_ms, is_in_archive=base.span is not None)

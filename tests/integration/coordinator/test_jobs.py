@@ -60,12 +60,13 @@ class GatedJobs:
     async def start_coordinator(self, **options: Any) -> LeadingJobs:
         client = self.cluster.async_client
         processes = Mock(run=self.run_recovery, choose_snapshot=AsyncMock())
+        repositories = AnyRepositories(self.drilled_repository)
         handlers = [
             RecoveryHandler(client, processes, AdmissionController("")),
             DrillHandler(
                 client,
-                AnyRepositories(self.drilled_repository),
-                make_statement_search(self.cluster),
+                repositories,
+                make_statement_search(self.cluster, repositories),
                 lambda: self.temporary,
                 DrillTimeouts(),
             ),

@@ -175,6 +175,8 @@ def _check_origin(world: World, request: Request, answer: Answer, snapshot: Snap
         lags = model.lags_behind(world.facts, request.repository, cluster)
         assert answer.newer_repository or not lags, f"{request} does not say that its repository lags"
         world.events["lagging copy"] += lags
+    if request.asker and not request.repository and request.target is Target.END:
+        assert not model.lags_behind(world.facts, origin.repository, cluster), f"{request} leaves out newer data"
 
 
 async def _send(world: World, site: Site, request: Request) -> Answer:

@@ -106,10 +106,15 @@ def make_lineage_checker(cluster: InProcessCluster) -> LineageChecker:
     )
 
 
-def make_statement_search(cluster: InProcessCluster) -> StatementSearch:
-    is_paused = AsyncMock(return_value=False)
-    find_other = AsyncMock(return_value=None)
-    return StatementSearch(cluster.async_client, make_lineage_checker(cluster), is_paused, ArchiverLink(), find_other)
+def make_statement_search(cluster: InProcessCluster, repositories: Repositories) -> StatementSearch:
+    return StatementSearch(
+        cluster.async_client,
+        make_lineage_checker(cluster),
+        is_archive_paused=AsyncMock(return_value=False),
+        archiver_link=ArchiverLink(),
+        find_archive_repository=AsyncMock(return_value=None),
+        find_repository=AsyncMock(side_effect=lambda request: repositories.get(request.repository)),
+    )
 
 
 def make_context(cluster: InProcessCluster, repositories: Repositories, clock: Callable[[], int]) -> UpkeepContext:

@@ -100,7 +100,8 @@ class OpenedPoint:
         """A source that reopens exactly this state, even if `latest` or `end` now refers to a later one."""
         target = RecoveryTarget(position=self.point.position) if self.point else None
         # Clear `source_cluster`, because the base snapshot may belong to an ancestor of the specified cluster.
-        return replace(self.source, snapshot=self.name, target=target, source_cluster="")
+        exact = replace(self.source, snapshot=self.name, target=target, source_cluster="")
+        return exact if exact.repository or exact.file else replace(exact, repository=self.origin.repository)
 
     def __str__(self) -> str:
         if self.point is not None:

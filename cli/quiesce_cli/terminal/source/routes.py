@@ -40,6 +40,7 @@ from quiesce_core.repository.snapshots.check import Depth, check_repository
 from quiesce_core.repository.snapshots.choice import PointRequest, choose_point_in
 from quiesce_core.repository.snapshots.names import find_snapshot_id, list_restore_points
 from quiesce_core.repository.snapshots.recovery_point import pin_base_snapshot
+from quiesce_core.repository.snapshots.targets import check_is_snapshot
 from quiesce_core.snapshot.manifest import Manifest
 from quiesce_core.snapshot.origin import build_origin
 
@@ -130,7 +131,9 @@ class DirectRoute:
 
     def get(self, snapshot_id: str, *, with_window: bool = False) -> SnapshotDetails:
         """Return a snapshot with its manifest."""
-        return read_snapshot_details(self.repository, snapshot_id, self._source.source_cluster, with_window=with_window)
+        chosen = choose_point_in(self.repository, PointRequest(snapshot_id, source_cluster=self._source.source_cluster))
+        check_is_snapshot(snapshot_id, chosen.point)
+        return read_snapshot_details(chosen, with_window=with_window)
 
     def verify(self, snapshot_id: str, on_progress: Callable[[int, int], None]) -> VerifyProgress:
         """Check every object of a snapshot. `on_progress` receives the number of checked pages and the total."""

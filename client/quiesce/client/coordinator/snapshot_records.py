@@ -232,7 +232,8 @@ class AsyncServedDatabase:
         self.manifest = response.manifest
         self.from_encrypted_repository = response.from_encrypted_repository
         self._client = client
-        self._repository = repository
+        # For `end`, the coordinator may have chosen another repository than the main one.
+        self._repository = repository or response.origin.repository
 
     async def query(self, statement: str | Select, parameters: SqlParameters | None = None) -> AsyncGenerator[Row]:
         """Run a SELECT, like `AsyncDatabase.query`. Snapshots have no indexes, so a WHERE clause scans the class.

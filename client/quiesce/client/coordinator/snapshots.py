@@ -61,7 +61,7 @@ class AsyncSnapshots(ServiceClient):
 
         Args:
             snapshot_id: the snapshot id, a label, or `latest` for a cluster's newest snapshot of all databases.
-            repository: the repository (default: the main repository).
+            repository: the repository (default: the main repository, or with `at`, the one that a restore would use).
             source_cluster: the name, id or id prefix of the snapshot's cluster (default: any cluster).
             at: return the base snapshot for restoring to this point in time, and the resolved position in `point`.
                 Pass a timezone-aware `datetime`, or a string such as `"10 minutes ago"`.

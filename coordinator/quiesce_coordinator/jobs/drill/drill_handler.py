@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 
 import structlog
 
@@ -85,16 +86,19 @@ class DrillHandler(JobHandler):
             QuiesceError: see `choose_point`. Raising it before the job exists keeps it from counting as a failed drill.
             LevelTooLow: the drill is for a point in time, and a rollback is still possible.
         """
-        repository = self._repositories.get(job.repository)
         job.id = job.id or f"drill-{generate_id()}"
-        job.repository = repository.location
         target = job.drill.at if job.drill.HasField("at") else None
+        request = PointRequest(job.snapshot_id, target, policy=job.policy if target else "", repository=job.repository)
+        repository = await self._statements.find_repository(request)
+        job.repository = repository.location
         if target is None and is_generated_snapshot_id(job.snapshot_id):
             # If this snapshot is missing or damaged, that is the result of the drill.
             return
         members = (await self._client.admin.members()).proto
-        lineage = Lineage.from_member_list(members)
-        request = PointRequest(job.snapshot_id, target, policy=job.policy if target else "", lineage=lineage)
+        request = replace(request, lineage=Lineage.from_member_list(members))
+        if request.policy:
+            # The job's repository comes from the policy, so the user has not named it.
+            request = replace(request, repository="")
         # The scheduler calls this too, and must not wait for an outage to end.
         with limit_retries(get_caller_timeout_s()):
             chosen = await self._statements.choose_point(repository, request)

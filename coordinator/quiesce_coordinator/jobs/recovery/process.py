@@ -20,6 +20,7 @@ from quiesce_coordinator.jobs.spool import Spool
 from quiesce_coordinator.repositories.access import Repositories
 from quiesce_coordinator.repositories.lineage import LineageChecker
 from quiesce_coordinator.repositories.statements import StatementSearch
+from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.daemon.children import Child, ChildFailed, ChildProgram, run_child
 from quiesce_core.repository.snapshots.choice import PointRequest
 from quiesce_core.repository.storage.protection import Protection
@@ -101,10 +102,9 @@ class RecoveryProcesses:
             self.uploads.find_source(request.upload_id, user)
             return
 
-        repository = self._repositories.get(request.repository)
         snapshot_id = request.snapshot_id or LATEST
         if request.HasField("undo"):
-            await self._statements.resolve_undo(repository, request)
+            await self._statements.resolve_undo(self._repositories.get(request.repository), request)
             return
 
         is_partial = request.HasField("selection")
@@ -113,11 +113,15 @@ class RecoveryProcesses:
             request.at if request.HasField("at") else None,
             request.source_cluster,
             request.policy,
+            request.repository,
             database=request.database,
             lineage=lineage,
             follows_source=not is_partial,
         )
+        repository = await self._statements.find_repository(point_request)
         chosen = await self._statements.choose_point(repository, point_request)
+        if repository.name != DEFAULT_REPOSITORY:
+            request.repository = repository.name
         manifest = chosen.snapshot
         point = chosen.point
         if point is not None:

@@ -14,19 +14,17 @@ import msgspec
 from quiesce.errors import DamagedObject, RepositoryUnusable
 from quiesce.text import DAY_MS, clock_ms
 from quiesce.v1 import node_pb2, snapshots_pb2
-from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce.v1.snapshot_records_pb2 import ReadableSnapshot
 from quiesce_core.repository.archive.window import compute_window
 from quiesce_core.repository.maintenance.archive_upkeep import list_archive_objects
 from quiesce_core.repository.removal import read_pin_reasons
 from quiesce_core.repository.repository import Repository
-from quiesce_core.repository.snapshots.choice import PointRequest, choose_point_in
-from quiesce_core.repository.snapshots.names import find_snapshot_id
-from quiesce_core.repository.snapshots.targets import check_is_snapshot
+from quiesce_core.repository.snapshots.choice import ChosenPoint
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.snapshot.containers import MalformedObject, seal_json, unseal_json_as
-from quiesce_core.snapshot.manifest import LATEST, Manifest, Time
+from quiesce_core.snapshot.manifest import Manifest, Time
+from quiesce_core.snapshot.origin import build_origin
 
 GROWTH_DAYS = 30
 
@@ -181,26 +179,15 @@ def summarise_snapshots(
     ]
 
 
-def read_snapshot_details(
-    repository: Repository,
-    snapshot_id: str,
-    source_cluster: str,
-    at: RecoveryTarget | None = None,
-    *,
-    with_window: bool,
-) -> snapshots_pb2.SnapshotDetails:
-    """Build the response to a `GetSnapshotRequest` with these fields. Raises the same errors as `choose_point`."""
-    if at is None and snapshot_id == LATEST:
-        # A description names its cluster and selects no data, so it need not rule out a trial.
-        snapshot_id = find_snapshot_id(repository, LATEST, source_cluster)
-    chosen = choose_point_in(repository, PointRequest(snapshot_id, at, source_cluster))
+def read_snapshot_details(chosen: ChosenPoint, *, with_window: bool) -> snapshots_pb2.SnapshotDetails:
+    """Describe the snapshot of a recovery point. For `with_window`, see `GetSnapshotRequest`."""
+    repository = chosen.repository
     manifest = chosen.snapshot
-    if at is None:
-        check_is_snapshot(snapshot_id, chosen.point)
     return snapshots_pb2.SnapshotDetails(
         summary=summarise_snapshots(repository, [manifest])[0],
         manifest=repository.read_manifest_bytes(manifest.snapshot_id)[1],
         point=chosen.point,
+        origin=build_origin(chosen.repository_name, manifest, chosen.point),
         sole_base_end_ms=compute_window(repository).find_sole_base_end_ms(manifest) if with_window else 0,
     )
 

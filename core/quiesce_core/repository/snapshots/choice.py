@@ -1,14 +1,15 @@
 """Chooses the recovery point that a user's words mean: a repository, a snapshot, and a log position after it.
 
-`choose_point` is the entry for restores, recoveries, queries, exports, drills and the page. names.py interprets a name,
-and targets.py finds a target in an archive. This module adds what needs more than one name in one repository: policies,
-and the comparison of repositories. It never silently leaves out newer data that the words could mean, and refuses
-instead (docs/decisions/0125-a-target-becomes-one-position.md).
+`choose_point` is the entry for restores, recoveries, undos, queries, exports, drills and the page. names.py interprets
+a name, and targets.py finds a target in an archive. This module adds policies, and the comparison of repositories. It
+refuses a request rather than silently leave out newer data that the words could mean
+(docs/decisions/0125-a-target-becomes-one-position.md).
 """
 
 import contextlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 
 from quiesce.errors import (
     AmbiguousId,
@@ -59,6 +60,9 @@ from quiesce_core.repository.snapshots.targets import resolve_restore_point, res
 from quiesce_core.snapshot.lineage import Lineage, select_cluster_snapshots
 from quiesce_core.snapshot.manifest import LATEST, Manifest
 from quiesce_core.snapshot.short_ids import is_short_snapshot_id
+
+# The errors of a repository that lacks the requested point. Another repository may contain it.
+MISSING_POINT_ERRORS = (OutsideRecoveryWindow, UnknownSnapshot, UnknownTarget)
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,23 +144,43 @@ def choose_point(repositories: Mapping[str, RepositorySource], request: PointReq
     candidates = _select_policy_copies(copies[:1] if required_name else copies, request.policy)
     try:
         copy, chosen = _choose_among(candidates, request)
-    except (OutsideRecoveryWindow, UnknownSnapshot) as error:
-        raise _add_alternatives(error, request, candidates, copies) from None
+    except MISSING_POINT_ERRORS as error:
+        refusal = _add_alternatives(error, request, candidates, copies)
+        raise add_other_repository(refusal, request, candidates, copies) from None
 
     chosen = replace(chosen, target=request.target, unusable_names=tuple(failures))
     is_exact = chosen.point is not None and request.target_kind != "end"
     if len(copies) == 1 or (is_exact and len(candidates) == len(copies)):
         return chosen
-    with_descendants = not is_cluster_selected_by_id([chosen.snapshot], request.source_cluster)
-    if newer := find_newer_copy(copy, candidates, chosen.snapshot, with_descendants=with_descendants):
+    find_newer = partial(
+        find_newer_copy,
+        copy,
+        snapshot=chosen.snapshot,
+        with_descendants=not is_cluster_selected_by_id([chosen.snapshot], request.source_cluster),
+        lineage=None if request.source_cluster else request.lineage,
+    )
+    if newer := find_newer(candidates):
         return replace(chosen, newer_copy=newer, could_mean_newer_copy=True)
-    others = [other for other in copies if other not in candidates]
-    return replace(chosen, newer_copy=find_newer_copy(copy, others, chosen.snapshot, with_descendants=with_descendants))
+    return replace(chosen, newer_copy=find_newer([other for other in copies if other not in candidates]))
 
 
 def choose_point_in(repository: Repository, request: PointRequest) -> ChosenPoint:
     """Call `choose_point` with a single repository."""
     return choose_point({repository.location: repository}, request)
+
+
+def add_other_repository(
+    error: QuiesceError, request: PointRequest, searched: Sequence[RepositoryCopy], copies: Sequence[RepositoryCopy]
+) -> QuiesceError:
+    """Return the error of the `searched` repositories, with the name of another one that contains the point."""
+    if len(searched) == len(copies):
+        return error
+    with contextlib.suppress(QuiesceError):
+        request = replace(_choose_name_or_time(copies, request), on_wait=None)
+        copy, chosen = _choose_among(_select_policy_copies(copies, request.policy), request)
+        if copy not in searched and request.is_visible(chosen.snapshot):
+            return error.with_fields(other_repository=copy.name)
+    return error
 
 
 def _choose_name_or_time(copies: Sequence[RepositoryCopy], request: PointRequest) -> PointRequest:
@@ -225,8 +249,6 @@ def _choose_latest(window: RecoveryWindow, request: PointRequest) -> Manifest:
     lineage = None if request.source_cluster else request.lineage
     latest = find_latest(window, request.source_cluster, request.lineage, request.policy)
     if lineage is None:
-        if latest.ancestors:
-            LineageRule(window).refuse_possible_trial(latest.cluster_id, request.source_cluster)
         return latest
     predecessor_ids = [takeover.cluster_id for takeover in lineage.list_takeovers()]
     if not request.follows_source or latest.cluster_id in (lineage.cluster_id, *predecessor_ids):
@@ -290,7 +312,7 @@ def _ask_each_copy(
             answers[copy] = _find_in_copy(copy, request, own_scope)
         except LabelUncertain:
             raise
-        except (UnknownSnapshot, UnknownTarget, OutsideRecoveryWindow, DamagedObject) as error:
+        except (*MISSING_POINT_ERRORS, DamagedObject) as error:
             errors[copy] = error
     return answers, errors
 
@@ -363,7 +385,7 @@ def _build_choice_error(name: str, cause: QuiesceError, usable: Sequence[Reposit
 
 
 def _add_alternatives(
-    error: OutsideRecoveryWindow | UnknownSnapshot,
+    error: QuiesceError,
     request: PointRequest,
     candidates: Sequence[RepositoryCopy],
     copies: Sequence[RepositoryCopy],

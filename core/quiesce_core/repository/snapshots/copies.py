@@ -187,27 +187,35 @@ def merge_windows(copies: Sequence[RepositoryCopy]) -> RecoveryWindow:
 
 
 def find_newer_copy(
-    copy: RepositoryCopy, others: Iterable[RepositoryCopy], snapshot: Manifest, *, with_descendants: bool
+    copy: RepositoryCopy,
+    others: Iterable[RepositoryCopy],
+    snapshot: Manifest,
+    *,
+    with_descendants: bool,
+    lineage: Lineage | None = None,
 ) -> NewerCopy | None:
     """Return the repository with the newest data that `copy` lacks in the history of a snapshot, or None.
 
     That history is the snapshot's timeline. `with_descendants` adds the later timelines with the same cluster name.
+    A running cluster passes its `lineage`, because the trials that were restored from it do not continue its history.
     """
     newer = [
         NewerCopy(other.name, _find_end_ms(timeline), _has_archive_after(timeline, copy.find_end(timeline.id)))
         for other in others
         if other is not copy
         for timeline in other.window.timelines.values()
-        if timeline.id == snapshot.timeline_id or (with_descendants and _continues(timeline, snapshot))
+        if timeline.id == snapshot.timeline_id or (with_descendants and _continues(timeline, snapshot, lineage))
         if _has_data_after(timeline, copy.find_end(timeline.id))
     ]
     return max(newer, key=lambda candidate: candidate.end_ms, default=None)
 
 
-def _continues(timeline: Timeline, snapshot: Manifest) -> bool:
+def _continues(timeline: Timeline, snapshot: Manifest, lineage: Lineage | None) -> bool:
     if not timeline.snapshots or timeline.snapshots[-1].cluster_name != snapshot.cluster_name:
         return False
     last = timeline.snapshots[-1]
+    if lineage is not None and last.cluster_id not in lineage.cluster_ids:
+        return False
     was_rolled_back = snapshot.timeline_id in last.earlier_timelines
     return was_rolled_back or Lineage.from_manifest(last).descends_from(snapshot.cluster_id)
 

@@ -397,8 +397,8 @@ def find_latest(window: RecoveryWindow, source_cluster: str, lineage: Lineage | 
     The default is the first cluster in `lineage` that has such a snapshot: the calling cluster, then the cluster that
     it was restored or promoted from, and so on.
 
-    Fail rather than return stale data: if a newer manifest is damaged, or if a promoted standby has replaced the
-    cluster (a takeover). Selecting the replaced cluster by id shows that the user does want its data.
+    Fail rather than return the wrong data: if a newer manifest is damaged, if a promoted standby has replaced the
+    cluster (a takeover), or if the cluster may be a trial. An id in `source_cluster` overrides the last two.
     """
     rule = LineageRule(window)
     manifests = window.manifests
@@ -430,4 +430,6 @@ def find_latest(window: RecoveryWindow, source_cluster: str, lineage: Lineage | 
         newest_timeline = rule.cut_timeline(window.get_timeline(latest.timeline_id))
     if not is_selected_by_id and (newest_timeline.takeover is not None or rule.is_after_takeover(latest, lineage)):
         raise rule.build_choice_error([newest_timeline])
+    if latest.ancestors:
+        rule.refuse_possible_trial(latest.cluster_id, source_cluster)
     return latest

@@ -115,15 +115,15 @@ def plan_restore(
         # Refuse rather than assume `--standby`, which would replay the changes that a restore to a time leaves out.
         if node.standby and not request.standby:
             raise SiteIsStandby(node_id=node.node_id)
-    wanted = build_point_request(request, on_wait)
+    point_request = build_point_request(request, on_wait)
     if earlier is not None:
-        wanted = _pin_to_earlier_point(repositories, wanted, earlier, is_standby=request.standby)
+        point_request = _pin_to_earlier_point(repositories, point_request, earlier, is_standby=request.standby)
     # A standby keeps following the archive, so by default it starts at the latest archived change.
-    implies_end = request.standby and wanted.target is None and earlier is None
-    if implies_end and (wanted.name == LATEST or choose_point(repositories, wanted).point is None):
-        wanted = replace(wanted, target=_END)
+    implies_end = request.standby and point_request.target is None and earlier is None
+    if implies_end and (point_request.name == LATEST or choose_point(repositories, point_request).point is None):
+        point_request = replace(point_request, target=_END)
 
-    chosen = choose_point(repositories, wanted)
+    chosen = choose_point(repositories, point_request)
     plan = replace(
         plan_snapshot_restore(chosen.repository, chosen.snapshot, request, nodes),
         point=chosen.point,
@@ -133,7 +133,7 @@ def plan_restore(
         # The standby does not stop at this point, so a lag of its repository loses nothing.
         _check_standby_base(plan)
     elif earlier is None:
-        omits_later_changes = chosen.point is None and _find_later_changes(chosen, wanted)
+        omits_later_changes = chosen.point is None and _find_later_changes(chosen, point_request)
         plan = replace(plan, omits_later_changes=omits_later_changes, newer_copy=chosen.newer_copy)
 
     # A standby needs no such list, because it goes on to apply all later changes.
@@ -215,34 +215,40 @@ def _choose_revoked_access(
 
 
 def _pin_to_earlier_point(
-    repositories: Mapping[str, RepositorySource], wanted: PointRequest, earlier: RestoreNodeRequest, *, is_standby: bool
+    repositories: Mapping[str, RepositorySource],
+    point_request: PointRequest,
+    earlier: RestoreNodeRequest,
+    *,
+    is_standby: bool,
 ) -> PointRequest:
     """Replace `latest`, a label, `end` or a relative time with the recovery point that the interrupted restore used.
 
     These may have moved since, but all nodes must start from the same data. An explicit id or an absolute target is
     kept, so that the caller gets an error if it selects a different point.
     """
-    target = wanted.target
-    if wanted.name != LATEST:
+    target = point_request.target
+    if point_request.name != LATEST:
         # The name counts if it matches the earlier snapshot, even if it also matches snapshots that were taken since.
-        by_name = replace(wanted, target=None, is_visible=lambda manifest: manifest.snapshot_id == earlier.snapshot_id)
+        by_name = replace(
+            point_request, target=None, is_visible=lambda manifest: manifest.snapshot_id == earlier.snapshot_id
+        )
         try:
             named = choose_point(repositories, by_name)
         except UnknownSnapshot:
-            return wanted
+            return point_request
         if named.point is not None and target is None:
-            target = RecoveryTarget(name=wanted.name)
+            target = RecoveryTarget(name=point_request.name)
         elif named.snapshot.snapshot_id != earlier.snapshot_id:
-            return wanted
+            return point_request
 
-    has_moved = (wanted.name == LATEST or is_standby) if target is None else (target.end or target.relative)
+    has_moved = (point_request.name == LATEST or is_standby) if target is None else (target.end or target.relative)
     if has_moved:
         target = RecoveryTarget(position=earlier.until) if earlier.HasField("until") else None
     # The snapshot may belong to an ancestor of the requested cluster, or to another policy.
-    return replace(wanted, name=earlier.snapshot_id, target=target, source_cluster="", policy="")
+    return replace(point_request, name=earlier.snapshot_id, target=target, source_cluster="", policy="")
 
 
-def _find_later_changes(chosen: ChosenPoint, wanted: PointRequest) -> bool:
+def _find_later_changes(chosen: ChosenPoint, point_request: PointRequest) -> bool:
     """Return whether changes may have been archived after a snapshot that the caller chose by its id.
 
     For `latest`, raise an error instead, because that caller expects to lose nothing.
@@ -250,14 +256,14 @@ def _find_later_changes(chosen: ChosenPoint, wanted: PointRequest) -> bool:
     snapshot = chosen.snapshot
     if not snapshot.complete:
         return False
-    is_latest = wanted.name == LATEST
+    is_latest = point_request.name == LATEST
     newer = chosen.newer_copy if chosen.could_mean_newer_copy else None
     # A caller who names a policy expects that other policies have newer snapshots.
-    if is_latest and newer is not None and (newer.is_archived or not wanted.policy):
+    if is_latest and newer is not None and (newer.is_archived or not point_request.policy):
         raise LaterChangesExist(time=format_time(newer.end_ms), snapshot_id=snapshot.snapshot_id)
     try:
         end = resolve_target(
-            chosen.repository, _END, snapshot_id=snapshot.snapshot_id, source_cluster=wanted.source_cluster
+            chosen.repository, _END, snapshot_id=snapshot.snapshot_id, source_cluster=point_request.source_cluster
         )
     except OutsideRecoveryWindow, SeveralClusters, DamagedObject:
         if is_latest:

@@ -12,10 +12,13 @@ from unittest import mock
 import pytest
 
 from quiesce.errors import (
+    ChangesSinceNotArchived,
     LatestLosesWrites,
     OutsideRecoveryWindow,
     RepositoryUnreachable,
     UnknownRepository,
+    UnknownSnapshot,
+    UnknownTarget,
 )
 from quiesce.text import escape_to_single_line
 from quiesce.v1.databases_pb2 import SchemaChange
@@ -23,6 +26,7 @@ from quiesce.v1.recovery_job_pb2 import Recovery
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_coordinator.api import forwarding
 from quiesce_coordinator.jobs.recovery import child
+from quiesce_coordinator.upkeep.repository_monitor import RepositoryMonitor
 from quiesce_core.repository import open_repository
 from quiesce_core.snapshot.lineage import Lineage
 from tests.support.cluster.sites import Site, cut_off_repository, run_sites
@@ -163,6 +167,79 @@ def test_end_never_silently_means_the_nightly_snapshot(tmp_path: Path) -> None:
         named = await recover(site, repository="default", **end)
         assert named.report.records == 1
         assert "lags behind repository offsite" in named.request.point.warnings[-1]
+
+    run_scenario(tmp_path, scenario)
+
+
+async def create_restore_point(site, name):
+    async with site.upkeep.open(RepositoryMonitor):
+        return await site.coordinator.restore_points.create(name)
+
+
+async def count_items(site, snapshot_id="latest", **options):
+    database = await site.coordinator.snapshot_records.open(snapshot_id, "shop", **options)
+    return len([row async for row in database.query("SELECT FROM Item")])
+
+
+def test_end_without_a_repository_is_the_newest_data_or_refused(tmp_path):
+    async def scenario(site):
+        coordinator = site.coordinator
+        assert await count_items(site, at="end") == 5
+        assert await count_items(site, at="end", repository="default") == 1
+        restored = (await coordinator.snapshots.get("latest", at="end")).proto
+        newest = await coordinator.snapshot_records.open("latest", "shop", at="end")
+        assert restored.origin == newest.origin.proto
+        lagging = await coordinator.snapshots.get("latest", at="end", repository="default")
+        assert "lags behind repository offsite" in lagging.point.warnings[-1]
+
+        nightly_id = await coordinator.snapshots.find_id("latest")
+        for is_continuous in (True, False):
+            if not is_continuous:
+                await coordinator.policies.delete("live", confirm=True)
+            for name, options in ((nightly_id, {}), ("latest", {"source_cluster": "shop"})):
+                with pytest.raises(OutsideRecoveryWindow, match='use `repository="offsite"`'):
+                    await count_items(site, name, at="end", **options)
+                with pytest.raises(OutsideRecoveryWindow, match='use `repository="offsite"`'):
+                    await coordinator.recoveries.run(name, "shop", at="end", target_database="copy", **options)
+            with pytest.raises(OutsideRecoveryWindow, match='use `repository="offsite"`'):
+                await coordinator.drills.run(nightly_id, at="end")
+
+    run_scenario(tmp_path, scenario)
+
+
+def test_names_are_found_in_the_archive_and_traced_after_its_policy_has_moved(tmp_path):
+    async def scenario(site):
+        coordinator = site.coordinator
+        point = await create_restore_point(site, "point")
+        await site.client.raw.write("shop", [entries.create("Item")] * 2, statement_id=2)
+        assert len((await coordinator.snapshot_records.get_history("shop", since="point")).statements) == 1
+        assert [point.name for point in await coordinator.restore_points.list()] == ["point"]
+        undo = await coordinator.recoveries.undo(since="point", database="shop", dry_run=True)
+        assert (await undo.wait()).proto.recovery.report.records == 2
+
+        job = await (await coordinator.backups.create(policy="live", label="label")).wait()
+        site.cluster.apply(trim(site.cluster.replica.state.store.state.position))
+        await coordinator.policies.update("live", repository="default", confirm=True)
+        await asyncio.sleep(5)
+        await (await coordinator.backups.create(policy="live")).wait()
+
+        hint = 'That backup is in repository offsite, so use `repository="offsite"`'
+        requests = [{"snapshot_id": name} for name in ("point", "label", job.snapshot_id)]
+        requests += [{"at": at} for at in ("point", point.time, RecoveryTarget(before_statement=1))]
+        for request in requests:
+            with pytest.raises((UnknownSnapshot, UnknownTarget, OutsideRecoveryWindow), match=hint):
+                await count_items(site, **request)
+            assert await count_items(site, repository="offsite", **request)
+        for call in (coordinator.snapshots.get, coordinator.snapshots.verify, coordinator.drills.run):
+            with pytest.raises(UnknownSnapshot, match=hint):
+                await call("label")
+        with pytest.raises(UnknownSnapshot, match=hint):
+            await coordinator.snapshot_records.get_history("shop", since="point")
+        with pytest.raises(ChangesSinceNotArchived, match=hint):
+            await coordinator.recoveries.undo(since="point", database="shop")
+        with pytest.raises(UnknownSnapshot) as misspelt:
+            await count_items(site, "piont")
+        assert "other_repository" not in misspelt.value.fields
 
     run_scenario(tmp_path, scenario)
 

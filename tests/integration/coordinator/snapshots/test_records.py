@@ -108,11 +108,18 @@ async def site(tmp_path: Path) -> AsyncIterator[ServedRepositories]:
     async def fetch_members() -> models.MemberList:
         return models.MemberList.from_proto(members)
 
+    repositories = Repositories(InProcessCluster().async_client, configured, list_authority_fingerprints=list)
+    find_repository = AsyncMock(side_effect=lambda request: repositories.get(request.repository))
     service = SnapshotRecordsService(
-        repositories=Repositories(InProcessCluster().async_client, configured, list_authority_fingerprints=list),
+        repositories=repositories,
         fetch_members=fetch_members,
         statements=StatementSearch(
-            cast("Any", None), cast("Any", None), cast("Any", None), ArchiverLink(), AsyncMock(return_value=None)
+            cast("Any", None),
+            cast("Any", None),
+            cast("Any", None),
+            ArchiverLink(),
+            AsyncMock(return_value=None),
+            find_repository,
         ),
         policies=cast("Any", None),
         admission=AdmissionController("here"),

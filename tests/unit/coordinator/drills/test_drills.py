@@ -69,7 +69,7 @@ class Coordinator:
         handler = DrillHandler(
             cluster.async_client,
             self.context.repositories,
-            make_statement_search(cluster),
+            make_statement_search(cluster, self.context.repositories),
             lambda: self.temporary,
             DrillTimeouts(),
         )
@@ -289,6 +289,9 @@ async def test_drill_of_a_point_in_time_verifies_no_snapshot(coordinator: Coordi
             assert ("assert" in coordinator.temporary.calls) is bool(policy)
         with pytest.raises(errors.OutsideRecoveryWindow):
             await client.run(at="9")
+        await coordinator.add(spec=make_spec("unused", cron="0 0 1 1 *"), drills=None)
+        with pytest.raises(errors.UnknownSnapshot, match="of policy unused"):
+            await client.run(at="2", policy="unused")
     assert not read_verified_times(opened, [job.snapshot_id])
     assert (await coordinator.policy()).drills is None
 

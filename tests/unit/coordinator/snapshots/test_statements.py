@@ -45,14 +45,19 @@ from tests.support.nodes.changes import set_change_log
 class DelayedArchive:
     """A coordinator's repository. The archive is flushed after `requests_until_flush` requests."""
 
-    location = "here"
+    location = name = "here"
 
     def __init__(self, site: ArchivedSite) -> None:
         self.site = site
         self.requests_until_flush = -1
         world: Any = self
         self.search = StatementSearch(
-            site.cluster.async_client, world, self.is_archive_paused, ArchiverLink(), AsyncMock(return_value=None)
+            site.cluster.async_client,
+            world,
+            self.is_archive_paused,
+            ArchiverLink(),
+            AsyncMock(return_value=None),
+            AsyncMock(),
         )
         self.timeline_id = "c1"
 
@@ -66,6 +71,9 @@ class DelayedArchive:
 
     async def is_archive_paused(self) -> bool:
         return False
+
+    def list_others(self) -> list[Any]:
+        return []
 
     def in_lane(self, _: object) -> DelayedArchive:
         return self

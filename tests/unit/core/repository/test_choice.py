@@ -128,6 +128,37 @@ def test_named_copy_says_that_it_lags(moved: Repositories) -> None:
         plan(moved, repository="default", at=at_second(30))
 
 
+def test_named_repository_says_where_the_point_is(moved):
+    for name, target in (("old", None), ("shop-1", None), ("latest", at_second(5))):
+        with pytest.raises(errors.QuiesceError, match='so use `repository="default"`'):
+            choose(moved, name, target, repository="offsite")
+
+
+def test_trial_is_no_newer_copy_of_a_running_cluster(repositories):
+    back_up(repositories["default"], 1, 10)
+    back_up(repositories["offsite"], 20, 30, "trial", ancestors=[Ancestor("shop", 1, end_index=3)])
+    request = PointRequest(target=END, repository="default", lineage=Lineage("shop", "shop"))
+    assert choose_point(repositories, request).newer_copy is None
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "snapshots show latest --repository",
+        "snapshots pin latest --reason=x --repository",
+        "repository check --snapshot latest",
+    ],
+)
+def test_latest_refuses_a_possible_trial_in_every_command(repositories, capsys, command):
+    default = repositories["default"]
+    back_up(default, 1, 1)
+    back_up(default, 2, 2, "trial", ancestors=[Ancestor("shop", 1, end_index=1)])
+    words = [*command.split(), default.location]
+    assert run(words) == errors.SeveralClusters.exit_code
+    assert "--source-cluster" in capsys.readouterr().err
+    assert run([*words, "--source-cluster=id:shop"]) == 0
+
+
 def test_idle_time_is_no_lag(repositories: Repositories) -> None:
     for repository, until in zip(repositories.values(), (9, 3), strict=True):
         publish_empty_snapshot(repository, "shop", 1)

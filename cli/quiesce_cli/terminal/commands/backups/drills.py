@@ -79,6 +79,7 @@ def run_drill(
             snapshot_id or LATEST, repository=repository, source_cluster=source_cluster, at=target
         )
         snapshot_id = details.id
+        repository = details.proto.origin.repository or repository
         target = RecoveryTarget(position=details.proto.point.position)
     drill = client.drills.run(snapshot_id, repository=repository, policy=policy, at=target, assertions=assertions)
     follow_drill(output, stream_protos(drill.watch()))
