@@ -15,6 +15,7 @@ from dev.harness.waiting import async_until
 from quiesce import errors
 from quiesce.client import AsyncCoordinator
 from quiesce.client.coordinator.backups import AsyncDrills
+from quiesce.client.coordinator.calls import remove_version_mark
 from quiesce.client.coordinator.jobs import is_unfinished
 from quiesce.records.changes import ChangePosition
 from quiesce.v1 import drills_pb2_grpc, jobs_pb2_grpc
@@ -121,7 +122,14 @@ async def coordinator(repository: str) -> AsyncIterator[Coordinator]:
 @contextlib.asynccontextmanager
 async def serving(coordinator: Coordinator) -> AsyncIterator[AsyncDrills]:
     server = MemoryServer()
-    service = DrillsService(coordinator.jobs, coordinator.scheduler)
+
+    class ForwardedDrills(DrillsService):
+        def Run(self, request, context):  # noqa: N802
+            # The forwarder does this in a whole coordinator.
+            remove_version_mark(request)
+            return super().Run(request, context)
+
+    service = ForwardedDrills(coordinator.jobs, coordinator.scheduler)
     jobs_pb2_grpc.add_JobsServicer_to_server(JobsService(coordinator.jobs), server.grpc)
     drills_pb2_grpc.add_DrillsServicer_to_server(service, server.grpc)
     async with AsyncCoordinator(server.address) as client:
