@@ -38,6 +38,13 @@ def test_commands_follow_a_policy_to_its_new_repository(tmp_path: Path) -> None:
         assert "Recovered 3 records " in old.run(*recover, "second", *policy, "--at", time)
         drill = json.loads(old.run("drill", *policy, "--at", time, "--output", "json").splitlines()[-1])["drill"]
         assert (drill["records"], drill["origin"]["repository"]) == (3, "offsite")
+        assert old.read_tags("--at", "end") == "abcd"
+        refused(
+            old.try_run(*recover, "third", "--at", time), errors.OutsideRecoveryWindow, "use `--repository offsite`"
+        )
+        refused(old.try_run("snapshots", "show", listed[-1]["id"]), errors.UnknownSnapshot, "`--repository offsite`")
+        weekly_id = json.loads(old.run("snapshots", "show", "latest", "--output", "json"))["id"]
+        refused(old.try_run(*recover, "third", weekly_id, "--at", "end"), errors.OutsideRecoveryWindow, "lags behind")
 
     options = repositories | {"repository": old.address}
     with Cluster(tmp_path / "new", size=1, await_restore=True, coordinator_options=options) as cluster:
@@ -45,6 +52,8 @@ def test_commands_follow_a_policy_to_its_new_repository(tmp_path: Path) -> None:
         restore = ("restore", "--at", "end", "--member", f"1={cluster.members[1]}")
         assert "lags behind repository offsite" in new.try_run(*restore, "--repository=default", "--dry-run").error
         assert "repository default" in new.try_run(*restore, "--policy=weekly", "--dry-run").error
+        shown = json.loads(new.run("snapshots", "show", "latest", "--output", "json").splitlines()[-1])
+        assert shown["id"] == listed[-1]["id"]
         unmounted = offsite.rename(tmp_path / "unmounted")
         refused(
             new.try_run(*restore), errors.RepositoryChoiceRequired, f"quiesce {' '.join(restore)} --repository default"

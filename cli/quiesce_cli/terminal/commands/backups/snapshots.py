@@ -223,6 +223,7 @@ def show_snapshot(output: Output, snapshot_id: str, source: Source) -> None:
     except AttributeError, KeyError, TypeError, ValueError:
         # Other software may have written the manifest. These lines are optional, so leave them out.
         pass
+    source = replace(source, repository=source.repository or details.origin.repository)
     decision = _fetch_retention_decision(output, source, summary.id)
     if decision is not None:
         verdict = "kept" if decision.keep else "will be deleted"
