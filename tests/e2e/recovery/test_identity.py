@@ -123,6 +123,11 @@ def test_successive_cluster_ids_share_configuration_and_coordinator(tmp_path: Pa
             run(cluster, "backup", "--policy", "nightly", "--detach")
             until(lambda: run(cluster, "policies", "show", "nightly").count(expected) >= count, 60, expected)
 
+        def fetch_latest():
+            # From the repository alone, a restored cluster cannot be told from a trial.
+            with Coordinator(cluster.coordinator_address) as coordinator:
+                return repository.read_manifest(coordinator.snapshots.find_id("latest"))
+
         write(cluster, "shop")
         run(cluster, "policies", "create", "nightly", *DAILY, "--keep-last", "1", "--retries", "0")
         run_policy("published")
@@ -151,7 +156,7 @@ def test_successive_cluster_ids_share_configuration_and_coordinator(tmp_path: Pa
         restart_refusing_coordinator(cluster, 2)
         run(cluster, "policies", "update", "nightly", "--resume")
         run_policy("published")
-        second = find_snapshot(repository, "latest")
+        second = fetch_latest()
         assert (second.cluster_name, second.ancestors[0].cluster_id) == (first.cluster_name, first.cluster_id)
         assert "would go" not in run(cluster, "snapshots", "forget", "--policy", "nightly", "--dry-run")
         run(cluster, "snapshots", "hand-over", "--source-cluster", first.cluster_id[:8], "--yes")
@@ -168,8 +173,8 @@ def test_successive_cluster_ids_share_configuration_and_coordinator(tmp_path: Pa
         cluster.nodes[1].kill()
         cluster.start()
         wait_for_coordinator(cluster, 1)
-        assert back_up(cluster) == find_snapshot(repository, "latest").snapshot_id
-        assert len(find_snapshot(repository, "latest").ancestors) == 2
+        assert back_up(cluster) == fetch_latest().snapshot_id
+        assert len(fetch_latest().ancestors) == 2
         run(cluster, *shlex.split(hand_over), "--yes")
         run(cluster, "drill")
 
