@@ -62,8 +62,8 @@ class Meaning:
 def interpret(facts: Facts, request: Request) -> Meaning:
     meanings = [_interpret_in(facts, request, view) for view in _list_views(facts, request)]
     is_clear = len(meanings) == 1 and meanings[0].is_clear and not request.unreachable
-    if request.asker and request.policy and request.target is Target.END:
-        # The end of a policy's repository may be refused if another repository reaches further.
+    if request.asker and not request.repository and request.target is Target.END:
+        # Unless the user names a repository, `end` is refused if another one reaches further.
         for cluster in facts.clusters:
             last_index = max(contents.find_last_index(cluster) for contents in facts.repositories.values())
             is_clear &= all(view[0].find_last_index(cluster) == last_index for view in _list_views(facts, request))
