@@ -1,5 +1,7 @@
 """Errors about reading snapshots, recovering records from them, and undoing statements."""
 
+from collections.abc import Container
+
 from quiesce.errors.base import ExitCode, QuiesceError, Status
 from quiesce.errors.common import DatabaseExists, NotApplied, UnknownDatabase
 
@@ -39,30 +41,39 @@ class PartOfOtherDatabase(NotApplied, status=Status.FAILED_PRECONDITION):
     )
 
 
+def _build_latest_template(fields: Container[str]) -> str:
+    """Return the message of LatestLosesWrites, with the suggestions that its fields allow."""
+    # Only the command line knows which options have selected the cluster.
+    connection = "{connection}" if "connection" in fields else ""
+
+    def suggest_recovery(source: str) -> str:
+        # A selection can exceed the size limit of an error, so the client adds `options` from the request.
+        if "options" in fields:
+            return f"run `quiesce recover {source} {{options}}{connection}`"
+        return f"repeat the recovery with `{source}` in place of `latest`"
+
+    refusal = (
+        "`latest` means snapshot {snapshot_id} of {time}, and recovering from it would lose later writes: {detail}. "
+        "Nothing was changed."
+    )
+    without_writes = f"To recover the snapshot without the later writes, {suggest_recovery('{snapshot}')}."
+    if "undo" in fields:
+        with_writes = f"To revert {{state}}, run `quiesce undo {{undo}}{connection}`."
+    elif "later" in fields:
+        with_writes = f"To recover {{state}}, {suggest_recovery('{later}')}."
+    else:
+        return f"{refusal} No recovery point is known to contain those writes. {without_writes}"
+    history = f"quiesce history --database {{database:shell}}{connection}"
+    return f"{refusal} {with_writes} {without_writes} If another statement was the mistake, find it with `{history}`."
+
+
 class LatestLosesWrites(NotApplied, status=Status.FAILED_PRECONDITION):
     """A recovery from `latest` would lose writes that continuous backup has. The field `statement` is a suggestion."""
 
-    template = (
-        "`latest` means snapshot {snapshot_id} of {time}, and recovering from it would lose later writes: {detail}. "
-        "Nothing was changed. To recover {state}, run `quiesce recover {later} {options}{connection}`. To recover the "
-        "snapshot without the later writes, run `quiesce recover {snapshot} {options}{connection}`. If another "
-        "statement was the mistake, find it with `quiesce history --database {database:shell}{connection}`."
-    )
+    template = _build_latest_template(("later", "options", "connection"))
 
     def _choose_template(self) -> str:
-        template = self.template
-        suggestion = "To recover {state}, run `quiesce recover {later} {options}{connection}`."
-        if "undo" in self.fields:
-            template = template.replace(suggestion, "To revert {state}, run `quiesce undo {undo}{connection}`.")
-        elif "later" not in self.fields:
-            template = template.replace(suggestion, "No recovery point is known to contain those writes.")
-            template = template.partition(" If another")[0]
-        # A selection can exceed the size limit of an error, so the client adds `options` from the request.
-        if "options" not in self.fields:
-            template = template.replace("run `quiesce recover ", "repeat the recovery with `")
-            template = template.replace(" {options}{connection}`", "` in place of `latest`")
-        # Only the command line knows which options have selected the cluster.
-        return template if "connection" in self.fields else template.replace("{connection}", "")
+        return _build_latest_template(self.fields)
 
 
 class RecordsConflict(NotApplied, status=Status.ABORTED):
