@@ -2150,7 +2150,7 @@ class SnapshotDetails(Model[snapshots_pb2.SnapshotDetails], message=snapshots_pb
         point: ``ResolvedTarget | None``. The recovery point that `at` resolves to.
         sole_base_end: ``datetime | None``. The end of the period that can be restored only from this snapshot. None if
             there is no such period.
-        origin: ``DataOrigin | None``.
+        origin: ``DataOrigin | None``. The repository, the cluster and the time of the data.
     """
 
     id: str

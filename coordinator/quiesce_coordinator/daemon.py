@@ -206,11 +206,11 @@ class RunningCoordinator:
         context = UpkeepContext(client, policies, repositories, LineageChecker(client, backups), clock_ms, incidents)
 
         self._archiver_link = ArchiverLink()
+        self._main_repository = MainRepository(context, lambda: self._monitor.state)
         self._build_jobs(context, backups)
         self._build_upkeep(context, heartbeats)
         list_backups = partial(self._jobs.list_jobs, JOB_KIND_BACKUP)
         self._monitor = HealthMonitor(config, context, self._leadership, self._queue, self._checks, list_backups)
-        self._main_repository = MainRepository(context, self._monitor)
 
         # Calls that need the leading coordinator are forwarded to it. The hooks reject calls that the cluster's role
         # forbids, for example on a standby, and fill in the repository if a request omits it.
@@ -248,8 +248,8 @@ class RunningCoordinator:
             context.lineage_checker,
             context.policies.is_archive_paused,
             self._archiver_link,
-            lambda: self._main_repository.find_archive_repository(),  # noqa: PLW0108 - it is created after the jobs
-            lambda request: self._main_repository.find_repository(request),  # noqa: PLW0108
+            self._main_repository.find_archive_repository,
+            self._main_repository.find_repository,
         )
         processes = RecoveryProcesses(
             cluster=config.cluster,

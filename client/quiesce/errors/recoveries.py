@@ -70,7 +70,7 @@ def _build_latest_template(fields: Container[str]) -> str:
 class LatestLosesWrites(NotApplied, status=Status.FAILED_PRECONDITION):
     """A recovery from `latest` would lose writes that continuous backup has. The field `statement` is a suggestion."""
 
-    template = _build_latest_template(("later", "options", "connection"))
+    template = _build_latest_template(["later"])
 
     def _choose_template(self) -> str:
         return _build_latest_template(self.fields)

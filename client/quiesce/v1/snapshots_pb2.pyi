@@ -510,7 +510,9 @@ class SnapshotDetails(_message.Message):
         """The recovery point that `at` resolves to."""
 
     @_builtins.property
-    def origin(self) -> _recovery_target_pb2.DataOrigin: ...
+    def origin(self) -> _recovery_target_pb2.DataOrigin:
+        """The repository, the cluster and the time of the data."""
+
     def __init__(
         self,
         *,

@@ -9,6 +9,7 @@ A request for the newest archived changes gets the repository of continuous back
 import asyncio
 import math
 import time
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -27,7 +28,7 @@ from quiesce.v1.snapshots_pb2 import (
     ListSnapshotsRequest,
     RestoreSnapshotRequest,
 )
-from quiesce_coordinator.health.monitor import HealthMonitor
+from quiesce_coordinator.health.state import HealthState
 from quiesce_coordinator.repositories.access import RepositoryHandle
 from quiesce_coordinator.scheduling.policies import (
     BackupPolicy,
@@ -47,11 +48,11 @@ _PAGE_READ_MAX_AGE_S = 30.0
 
 
 class MainRepository:
-    """Determines the main repository. If the cluster is unavailable, it uses the state that `monitor` last saw."""
+    """Determines the main repository. If the cluster is unavailable, it uses the last known state."""
 
-    def __init__(self, context: UpkeepContext, monitor: HealthMonitor) -> None:
+    def __init__(self, context: UpkeepContext, get_last_state: Callable[[], HealthState]) -> None:
         self._context = context
-        self._monitor = monitor
+        self._get_last_state = get_last_state
         self._name = DEFAULT_REPOSITORY
         self._chosen_s = -math.inf
 
@@ -112,8 +113,9 @@ class MainRepository:
                 policies = await self._context.policies.load_policies()
                 replication = await self._context.client.admin.get_replication()
         except QuiesceError, TimeoutError:
-            policies = list(self._monitor.state.policies or ())
-            replication = self._monitor.state.replication
+            last_state = self._get_last_state()
+            policies = list(last_state.policies or ())
+            replication = last_state.replication
         return policies, replication
 
 
