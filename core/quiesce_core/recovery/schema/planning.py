@@ -3,14 +3,12 @@
 The records must be written under a schema that accepts both their current and their old values. So the plan has two
 definitions:
 
-* The *relaxed* definition comes first. It contains the classes and record clusters of both the old and the live schema,
-  but only the constraints and indexes that they have in common.
+* The *relaxed* definition comes first. See `relaxing.py`.
 * The *final* definition comes after the records. It is the live schema with the reverted items.
 
 An item that cannot be reverted is a *conflict*, and stays as it is. Whatever depends on it then becomes a conflict too.
 """
 
-import copy
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
@@ -18,28 +16,22 @@ from quiesce.errors import UndoBreaksGraph, UndoSchemaConflict
 from quiesce.records.schema import Schema
 from quiesce.text import format_amount
 from quiesce.unicode import to_lower_case
-from quiesce.v1.databases_pb2 import ClassDefinition, Database, PropertyDefinition, RecordCluster
+from quiesce.v1.databases_pb2 import ClassDefinition, Database, PropertyDefinition
 from quiesce_core.recovery.planning import describe_writer
-from quiesce_core.recovery.schema.comparison import choose_cluster_name
+from quiesce_core.recovery.schema.relaxing import SchemaRelaxer
 from quiesce_core.recovery.schema.tracing import (
     Item,
     ItemKey,
     ItemKind,
     Items,
-    ItemTask,
     SchemaTrace,
     build_class_key,
+    is_dropped,
+    list_owners,
+    select_kind,
     split_definition,
 )
-from quiesce_core.recovery.vertices import ORIGINAL_NAME_FIELD
 from quiesce_core.schema.changes import KEY_ATTRIBUTES, find_graph_moves
-
-# The undo appends this to the name of a class that it will drop, if the name is needed for a class of another kind.
-_TEMPORARY_SUFFIX = "_being_undone"
-# The property attributes that can make the nodes reject a record, apart from its type.
-_CONSTRAINTS = ("mandatory", "read_only", "not_null", "min", "max", "regexp")
-# The superclasses of all vertex classes and all edge classes.
-_GRAPH_ROOTS = ("V", "E")
 
 
 class ItemConflict(NamedTuple):
@@ -111,7 +103,8 @@ class SchemaPlanner:
             final = Schema(self._join_items(final_items))
             if self._add_conflicts(_find_inheritance_cycles(originals, final)):
                 continue
-            relaxed = Schema(self._join_items(self._relax_items(originals, final)))
+            relaxer = SchemaRelaxer(live, self._live_items, originals, final, self.tasks, self._traced_keys)
+            relaxed = Schema(self._join_items(relaxer.relax_items()))
             if not self._add_conflicts(self._find_record_problems(relaxed, final, record_counts)):
                 return SchemaPlan(relaxed.definition, final.definition)
 
@@ -183,7 +176,7 @@ class SchemaPlanner:
         """Yield the class that a property links to, if it is dropped, or the properties of an index that change."""
         if key.kind is ItemKind.PROPERTY and item.linked_class:
             class_key = build_class_key(item.linked_class)
-            if _is_dropped(class_key, originals):
+            if is_dropped(class_key, originals):
                 yield class_key
         if key.kind is ItemKind.INDEX:
             for owner in self._live.list_class_and_superclasses(item.class_name):
@@ -215,116 +208,6 @@ class SchemaPlanner:
                 records = format_amount(lost_count, "records")
                 yield ItemConflict(key, f"it would lose {records} that other statements have written")
         yield from _find_graph_problems(relaxed, final, record_counts)
-
-    # --- the relaxed definition
-
-    def _relax_items(self, originals: Items, final: Schema) -> Items:
-        """Return the items of the relaxed definition. Only the items in `originals` differ from the live ones."""
-        relaxed = {
-            **self._live_items,
-            **self._recreate_clusters(originals),
-            **self._relax_classes(originals, final),
-            **self._relax_properties(originals),
-        }
-        for key in self._list_items_to_remove(originals):
-            del relaxed[key]
-        return relaxed
-
-    def _recreate_clusters(self, originals: Items) -> Items:
-        """Return the dropped record clusters. Each gets another name for now if its old name is taken."""
-        used_names = {to_lower_case(cluster.name) for cluster in self._live.clusters.values()}
-        clusters = {}
-        for key, old in _select_kind(originals, ItemKind.CLUSTER).items():
-            if old is not None and key not in self._live_items:
-                clusters[key] = RecordCluster(id=old.id, name=choose_cluster_name(old, used_names))
-        return clusters
-
-    def _relax_classes(self, originals: Items, final: Schema) -> Items:
-        """Return the relaxed versions of the classes that differ from their old versions, and any temporary classes."""
-        classes = {}
-        for key, old in _select_kind(originals, ItemKind.CLASS).items():
-            current = self._live_items.get(key)
-            if current == old:
-                continue
-            if self._needs_temporary_class(current, old, final):
-                temporary = self._plan_temporary_class(current)
-                classes[build_class_key(temporary.name)] = temporary
-                classes[key] = self._relax_class(None, old, final)
-            else:
-                classes[key] = self._relax_class(current, old, final)
-        return classes
-
-    def _relax_properties(self, originals: Items) -> Items:
-        """Return the relaxed versions of the old properties.
-
-        This includes a property that already has its old value, because a migration may have lifted a constraint only
-        while it wrote the records.
-        """
-        properties = {}
-        for key, old in _select_kind(originals, ItemKind.PROPERTY).items():
-            if old is not None:
-                later_versions = [self._live_items.get(key), *self.tasks[key].selected_values]
-                properties[key] = _relax_property(old, later_versions)
-        return properties
-
-    def _list_items_to_remove(self, originals: Items) -> Iterator[ItemKey]:
-        """Yield the added properties, and the added or changed indexes, which could reject the old records."""
-        for key, old in originals.items():
-            current = self._live_items.get(key)
-            if current is None or current == old:
-                continue
-            # A class that will be dropped keeps its properties and indexes until then, in case it has to stay.
-            if any(_is_dropped(owner, originals) for owner in _list_owners(key, current)):
-                continue
-            is_added_property = key.kind is ItemKind.PROPERTY and old is None
-            if is_added_property or key.kind is ItemKind.INDEX:
-                yield key
-
-    def _needs_temporary_class(
-        self, current: ClassDefinition | None, old: ClassDefinition | None, final: Schema
-    ) -> bool:
-        """Return whether a class has replaced one of another kind (document, vertex or edge) under the same name."""
-        if current is None or old is None or any(cluster in final.clusters for cluster in current.cluster_ids):
-            return False
-        if all(self._live.is_subclass(old.name, root) == final.is_subclass(old.name, root) for root in _GRAPH_ROOTS):
-            return False
-        renamed_classes = (other.custom_fields.get(ORIGINAL_NAME_FIELD, "") for other in self._live.classes.values())
-        return to_lower_case(current.name) not in map(to_lower_case, renamed_classes)
-
-    def _plan_temporary_class(self, current: Item) -> Item:
-        """Return a renamed copy of a class, in which its records keep their kind, and add the task to drop the copy."""
-        name = current.name + _TEMPORARY_SUFFIX
-        while build_class_key(name) in self._live_items.keys() | self._traced_keys:
-            name += "_"
-        temporary = copy.deepcopy(current)
-        temporary.name = name
-        temporary.custom_fields[ORIGINAL_NAME_FIELD] = current.name
-        drop_task = ItemTask(original=None, expected=[None], writer=0, selected_values=[])
-        self.tasks.setdefault(build_class_key(name), drop_task)
-        return temporary
-
-    def _relax_class(self, current: ClassDefinition | None, old: ClassDefinition | None, final: Schema) -> Item:
-        """Return a class with the record clusters of both versions, and only the superclasses that they share."""
-        relaxed: Item = copy.deepcopy(current or old)
-        # A record cluster can have only one class. It needs its old class for the old records to be accepted.
-        kept_clusters = [cluster for cluster in relaxed.cluster_ids if cluster not in final.owners]
-        relaxed.cluster_ids[:] = [*(old.cluster_ids if old else ()), *kept_clusters]
-        relaxed.abstract = not relaxed.cluster_ids
-        if relaxed.abstract:
-            relaxed.ClearField("default_cluster_id")
-        elif old is not None and old.cluster_ids:
-            relaxed.default_cluster_id = old.default_cluster_id
-        elif relaxed.default_cluster_id not in relaxed.cluster_ids:
-            relaxed.default_cluster_id = relaxed.cluster_ids[0]
-
-        if current is not None and old is not None and current.super_classes != old.super_classes:
-            relaxed.super_classes[:] = [name for name in old.super_classes if name in current.super_classes]
-            # The nodes let a class enter the graph before it has records, and leave it after they are gone.
-            for root in _GRAPH_ROOTS:
-                is_in_graph = self._live.is_subclass(current.name, root) or final.is_subclass(old.name, root)
-                if is_in_graph and to_lower_case(root) not in map(to_lower_case, [old.name, *relaxed.super_classes]):
-                    relaxed.super_classes.append(root)
-        return relaxed
 
     # --- definitions and descriptions
 
@@ -369,7 +252,7 @@ class SchemaPlanner:
 
     def _list_all_owners(self, key: ItemKey) -> list[ItemKey]:
         """Return the class of a property or an index, in both its live and its old version."""
-        return [*_list_owners(key, self._live_items.get(key)), *_list_owners(key, self.tasks[key].original)]
+        return [*list_owners(key, self._live_items.get(key)), *list_owners(key, self.tasks[key].original)]
 
     def describe_item(self, key: ItemKey) -> str:
         """Return a phrase such as `property Item.price`."""
@@ -389,17 +272,8 @@ def count_cluster_records(schema: Schema) -> dict[int, int]:
     return {cluster.id: cluster.records for cluster in schema.clusters.values()}
 
 
-def _select_kind(items: Items, kind: ItemKind) -> Items:
-    return {key: item for key, item in items.items() if key.kind is kind}
-
-
-def _is_dropped(key: ItemKey, originals: Items) -> bool:
-    """Return whether the undo drops an item, because it did not exist before the selected statements."""
-    return key in originals and originals[key] is None
-
-
 def _find_inheritance_cycles(originals: Items, final: Schema) -> Iterator[ItemConflict]:
-    for key in _select_kind(originals, ItemKind.CLASS):
+    for key in select_kind(originals, ItemKind.CLASS):
         if key.name in final.collect_descendants([str(key.name)]):
             yield ItemConflict(key, "it would be its own superclass")
 
@@ -428,18 +302,10 @@ def _differ_in_hierarchy(before: ClassDefinition, after: ClassDefinition | None)
     return after is None or before.super_classes != after.super_classes or before.cluster_ids != after.cluster_ids
 
 
-def _list_owners(key: ItemKey, item: Item) -> list[ItemKey]:
-    if item is not None and key.kind is ItemKind.PROPERTY:
-        return [build_class_key(key.class_name)]
-    if item is not None and key.kind is ItemKind.INDEX and item.class_name:
-        return [build_class_key(item.class_name)]
-    return []
-
-
 def _list_requirements(key: ItemKey, item: Item) -> list[ItemKey]:
     """Return the items without which a definition cannot contain this item."""
     if key.kind is not ItemKind.CLASS:
-        return _list_owners(key, item)
+        return list_owners(key, item)
     clusters = (ItemKey(ItemKind.CLUSTER, cluster) for cluster in item.cluster_ids)
     return [*clusters, *map(build_class_key, item.super_classes)]
 
@@ -457,17 +323,3 @@ def _differ_in_keys(first: PropertyDefinition | None, second: PropertyDefinition
     if first is None or second is None:
         return first is not None
     return any(getattr(first, attribute) != getattr(second, attribute) for attribute in KEY_ATTRIBUTES)
-
-
-def _relax_property(old: PropertyDefinition, versions: list[Item]) -> PropertyDefinition:
-    """Return a property with only the constraints that `old` and all later `versions` of it share.
-
-    A dropped property also comes back at once, without constraints, because it may hide a superclass's property.
-    """
-    if any(version is None or version.type != old.type for version in versions):
-        return PropertyDefinition(name=old.name, type="ANY", collate=old.collate)
-    relaxed = copy.deepcopy(old)
-    for attribute in _CONSTRAINTS:
-        if any(getattr(version, attribute) != getattr(old, attribute) for version in versions):
-            relaxed.ClearField(attribute)  # type: ignore[arg-type]
-    return relaxed

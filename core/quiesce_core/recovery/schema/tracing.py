@@ -47,6 +47,25 @@ def build_class_key(class_name: str) -> ItemKey:
     return ItemKey(ItemKind.CLASS, to_lower_case(class_name))
 
 
+def select_kind(items: Items, kind: ItemKind) -> Items:
+    """Return the items of one kind."""
+    return {key: item for key, item in items.items() if key.kind is kind}
+
+
+def is_dropped(key: ItemKey, originals: Items) -> bool:
+    """Return whether the undo drops an item, because it did not exist before the selected statements."""
+    return key in originals and originals[key] is None
+
+
+def list_owners(key: ItemKey, item: Item) -> list[ItemKey]:
+    """Return the class of a property or an index, if it has one."""
+    if item is not None and key.kind is ItemKind.PROPERTY:
+        return [build_class_key(key.class_name)]
+    if item is not None and key.kind is ItemKind.INDEX and item.class_name:
+        return [build_class_key(item.class_name)]
+    return []
+
+
 def split_definition(definition: Database) -> dict[ItemKey, Item]:
     """Return the items of a definition, in its order.
 
