@@ -15,7 +15,7 @@ from quiesce.records.expectations import clear_expectations, has_expectations
 from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce.v1.records_pb2 import WriteRequest
 from quiesce_core.base.leases import LEARNER_BACKUP_LEVEL
-from quiesce_core.recovery.undo_ids import UNDO_LEVEL
+from quiesce_core.recovery.undo_ids import UNDO_LEVEL, UNDO_MARKER_LEVEL
 from quiesce_core.schema.grants import GRANT_LEVEL
 
 # The highest level that this version supports. Raise it together with the first command, field or rule that needs it.
@@ -77,7 +77,13 @@ def get_required_level(command: Command) -> int:
     switchover_level = _SWITCHOVER_LEVEL if is_for_switchover else 0
     schema_level = _SCHEMA_EXPECTATIONS_LEVEL if has_expectations(command.alter_schema) else 0
     field_levels = (field_level, security_level, identity_level, values_level, switchover_level, schema_level)
-    return max(command.level, command.raise_level.level, type_level, *field_levels)
+    marker_level = UNDO_MARKER_LEVEL if command.HasField("replace_definition") and _uses_undo_marker(command) else 0
+    return max(command.level, command.raise_level.level, type_level, marker_level, *field_levels)
+
+
+def _uses_undo_marker(command: Command) -> bool:
+    step = command.replace_definition
+    return step.HasField("unfinished_undo") or step.expected_definition.HasField("unfinished_undo")
 
 
 def can_keep_administrator(cluster_level: ClusterLevel) -> bool:

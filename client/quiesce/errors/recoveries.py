@@ -141,6 +141,23 @@ class DefinitionOutdated(NotApplied, status=Status.ABORTED):
     template = "Database `{database}` is not in the expected state: {detail}. Nothing was changed. Try again."
 
 
+class ClassClosedForUndo(NotApplied, status=Status.UNAVAILABLE, retryable=True):
+    """An undo has closed the class to other writers. The client retries until its timeout expires."""
+
+    template = (
+        "Class `{class_name}` of database `{database}` is closed to writes until undo {job_id} has restored it. "
+        "Nothing was changed. Try again later. If the undo has stopped, `quiesce status` shows how to finish or "
+        "abandon it."
+    )
+
+
+class EarlierUndoUnfinished(NotApplied, status=Status.FAILED_PRECONDITION):
+    template = (
+        "Database `{database}` has an unfinished undo of other statements, {job_id}. Nothing was changed. Finish or "
+        "abandon that undo first. `quiesce status` shows how."
+    )
+
+
 class ChangesSinceNotArchived(NotApplied, status=Status.FAILED_PRECONDITION):
     """An undo needs every change after the restore point or snapshot, and the archive does not contain them all."""
 

@@ -106,6 +106,7 @@ class Database(_message.Message):
     FORMER_IDS_FIELD_NUMBER: _builtins.int
     COPY_OF_FIELD_NUMBER: _builtins.int
     CLOSED_CLUSTERS_FIELD_NUMBER: _builtins.int
+    UNFINISHED_UNDO_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     id: _builtins.int
     """Unique within the cluster, and never reused."""
@@ -145,6 +146,10 @@ class Database(_message.Message):
         or change them fails with SECURITY_CLASS_CLOSED.
         """
 
+    @_builtins.property
+    def unfinished_undo(self) -> Global___UnfinishedUndo:
+        """Set from the first change of an undo of schema changes until its last, or until it is abandoned."""
+
     def __init__(
         self,
         *,
@@ -162,14 +167,66 @@ class Database(_message.Message):
         former_ids: _abc.Iterable[_builtins.int] | None = ...,
         copy_of: _builtins.int = ...,
         closed_clusters: _abc.Iterable[_builtins.int] | None = ...,
+        unfinished_undo: Global___UnfinishedUndo | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["allocation", b"allocation"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["allocation", b"allocation", "unfinished_undo", b"unfinished_undo"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation", b"allocation", "changed_at", b"changed_at", "classes", b"classes", "closed_clusters", b"closed_clusters", "clusters", b"clusters", "copy_of", b"copy_of", "former_ids", b"former_ids", "id", b"id", "indexes", b"indexes", "name", b"name", "preserved", b"preserved", "request_id", b"request_id", "state", b"state", "version_floors", b"version_floors"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation", b"allocation", "changed_at", b"changed_at", "classes", b"classes", "closed_clusters", b"closed_clusters", "clusters", b"clusters", "copy_of", b"copy_of", "former_ids", b"former_ids", "id", b"id", "indexes", b"indexes", "name", b"name", "preserved", b"preserved", "request_id", b"request_id", "state", b"state", "unfinished_undo", b"unfinished_undo", "version_floors", b"version_floors"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Database: _TypeAlias = Database  # noqa: Y015
+
+@_typing.final
+class UnfinishedUndo(_message.Message):
+    """An undo of schema changes that is running, or that has stopped halfway. Needs cluster level 6."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    JOB_ID_FIELD_NUMBER: _builtins.int
+    STATEMENT_IDS_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    CLOSED_CLUSTERS_FIELD_NUMBER: _builtins.int
+    REQUEST_FIELD_NUMBER: _builtins.int
+    REMAINING_CHANGES_FIELD_NUMBER: _builtins.int
+    REMAINING_CHANGE_COUNT_FIELD_NUMBER: _builtins.int
+    job_id: _builtins.str
+    """The latest job that has worked on the undo."""
+    user: _builtins.str
+    """The user under whom the latest job writes. The nodes set this field."""
+    request: _builtins.bytes
+    """An encoded RecoverRequest that finishes the undo."""
+    remaining_change_count: _builtins.int
+    @_builtins.property
+    def statement_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The statement ids of all its jobs, oldest first."""
+
+    @_builtins.property
+    def closed_clusters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Only the latest job may write to these record clusters. Other writes fail with CLASS_CLOSED_FOR_UNDO."""
+
+    @_builtins.property
+    def remaining_changes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The first 20 schema changes that are still missing, such as `restore index Item.code`, and their total number."""
+
+    def __init__(
+        self,
+        *,
+        job_id: _builtins.str = ...,
+        statement_ids: _abc.Iterable[_builtins.int] | None = ...,
+        user: _builtins.str = ...,
+        closed_clusters: _abc.Iterable[_builtins.int] | None = ...,
+        request: _builtins.bytes = ...,
+        remaining_changes: _abc.Iterable[_builtins.str] | None = ...,
+        remaining_change_count: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["closed_clusters", b"closed_clusters", "job_id", b"job_id", "remaining_change_count", b"remaining_change_count", "remaining_changes", b"remaining_changes", "request", b"request", "statement_ids", b"statement_ids", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UnfinishedUndo: _TypeAlias = UnfinishedUndo  # noqa: Y015
 
 @_typing.final
 class VersionFloor(_message.Message):

@@ -38,10 +38,10 @@ from quiesce.v1.recovery_job_pb2 import (
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.part import PartRecovery
 from quiesce_core.recovery.planning import Obstacle, PlanNote, PlanRules, RecordTask, Stage
+from quiesce_core.recovery.schema.marker import UndoRun
 from quiesce_core.recovery.schema.tracing import SchemaTrace
 from quiesce_core.recovery.selection import iterate_in_thread
 from quiesce_core.recovery.tracing import ArchivedWrite, RecordTrace, VersionAuthor, count_links
-from quiesce_core.recovery.undo_ids import derive_undo_id
 from quiesce_core.recovery.undo_selection import get_database_id, is_of_user
 from quiesce_core.recovery.vertices import GraphSchema
 from quiesce_core.recovery.worksheet import Worksheet, batch_items, open_worksheet
@@ -76,6 +76,7 @@ async def undo_statement(
     Raises:
         DatabaseReplacedSince: the database was dropped or replaced after the statement.
         ArchiveGap, DamagedObject: some of the later changes cannot be read.
+        EarlierUndoUnfinished: the schema is still relaxed for an undo of other statements.
         UndoConflict, RecoveryContended, FailedAfterChange: as in `recover_part`.
     """
     statements = request.undo.resolved
@@ -91,12 +92,14 @@ async def undo_statement(
 
     old_schema = live_schema if old_database is None else PointView(old_database).schema
     tracer = await asyncio.to_thread(_StatementTracer, point, request, attempt, old_schema)
-    live = LiveDatabase(client, live_schema, derive_undo_id(attempt.job_id), undoes=statements)
+    run = UndoRun(attempt.job_id, request, (await client.admin.members()).proto.level.level)
+    live = LiveDatabase(client, live_schema, run.statement_id, run)
     with open_worksheet() as sheet:
         # A deleted record comes back at least `version_jump` above its last archived version.
         recovery = PartRecovery(request, attempt, old_schema, live, sheet, version_jump=1)
         await tracer.trace_records(old_database, sheet, recovery.rules.graph)
         if tracer.schema_trace is not None:
+            run.check_takes_over(live_schema.definition, tracer.related_ids)
             await recovery.plan_schema_undo(tracer.schema_trace)
 
         # Tracing also found the dropped record clusters. If one stays missing, its records cannot be put back.
@@ -168,7 +171,7 @@ class _StatementTracer:
 
         self._ids = frozenset(resolved.ids) or self._list_period_ids(resolved.period).ids
         # The selected statements, their undos, the undos of these undos, and so on.
-        self._related_ids = set(self._ids)
+        self.related_ids = set(self._ids)
         # The undos seen so far, keyed by statement id and user, because any client can copy the id of an undo.
         self._undos: dict[tuple[int, str], VersionAuthor] = {}
         self.dropped_cluster_messages: dict[int, str] = {}
@@ -318,12 +321,12 @@ class _StatementTracer:
             undone = self._list_period_ids(change.undoes_period)
         else:
             undone = _StatementIds(frozenset(change.undoes), is_complete=True)
-        is_earlier_undo = bool(undone.ids) and undone.is_complete and undone.ids <= self._related_ids
+        is_earlier_undo = bool(undone.ids) and undone.is_complete and undone.ids <= self.related_ids
         author = VersionAuthor(change.statement_id, is_selected, starts_undo(change), undone.ids, is_earlier_undo)
         if author.is_declared_undo:
             self._undos[key] = author
         if is_earlier_undo:
-            self._related_ids.add(change.statement_id)
+            self.related_ids.add(change.statement_id)
         return author
 
     def _collect_writes(self, change: Change, author: VersionAuthor, writes: dict[RID, list[ArchivedWrite]]) -> None:

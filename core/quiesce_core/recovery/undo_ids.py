@@ -9,6 +9,8 @@ import hashlib
 
 # From this cluster level on, an undo can change the schema, and identify its statements by a period instead of a list.
 UNDO_LEVEL = 5
+# From this cluster level on, a definition can contain `unfinished_undo`.
+UNDO_MARKER_LEVEL = 6
 
 _SUFFIX_MASK = (1 << 20) - 1
 # Clients store the current hour in the suffix. The following values correspond to hours in the year 2089.

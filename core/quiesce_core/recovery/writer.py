@@ -17,7 +17,7 @@ docs/decisions/0199.
 import asyncio
 import contextlib
 import copy
-from collections.abc import AsyncGenerator, Iterable, Sequence
+from collections.abc import AsyncGenerator, Collection, Iterable, Sequence
 from itertools import chain
 from operator import attrgetter
 from typing import Any
@@ -51,11 +51,11 @@ from quiesce.v1.recovery_job_pb2 import (
     ON_CONFLICT_OVERWRITE,
     RECORD_ACTION_CONFLICT,
     RECORD_ACTION_RELINK,
-    ResolvedUndo,
 )
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.planning import PartTask, PlanRules, WritePlan, list_ids_to_read, plan_write
+from quiesce_core.recovery.schema.marker import UndoRun
 from quiesce_core.recovery.vertices import MutableVertex, build_link_merge
 from quiesce_core.recovery.worksheet import Worksheet, batch_items, measure_task_bytes
 from quiesce_core.schema.compiled_schema import CompiledSchema
@@ -81,11 +81,11 @@ class LiveDatabase:
     """Reads and writes the target database in the running cluster. `schema` is its schema as of the draft.
 
     All writes carry `statement_id`, so the history shows them as one statement, which can be undone. If that
-    statement is an undo, `undoes` identifies the statements that it reverts.
+    statement is an undo, `undo` is its job.
     """
 
     def __init__(
-        self, client: DaemonClient, schema: CompiledSchema, statement_id: int, undoes: ResolvedUndo | None = None
+        self, client: DaemonClient, schema: CompiledSchema, statement_id: int, undo: UndoRun | None = None
     ) -> None:
         self.client = client
         self.schema = schema
@@ -95,7 +95,9 @@ class LiveDatabase:
         # The fields that mark a request as the beginning of an undo. They are sent only until one request succeeds,
         # because the list can be 80 kB long, and an undo of busy records takes thousands of small steps.
         self._undo_fields: dict[str, Any] = {}
-        if undoes is not None:
+        self._undo = undo
+        if undo is not None:
+            undoes = undo.request.undo.resolved
             self._undo_fields = {"undoes": undoes.ids} if undoes.ids else {"undoes_period": undoes.period}
 
     async def write(self, operations: Sequence[records_pb2.Operation], *, continues: bool) -> None:
@@ -110,21 +112,43 @@ class LiveDatabase:
         )
         self._undo_fields = {}
 
-    async def replace_definition(self, definition: Database, *, continues: bool) -> None:
-        """Apply one schema step of the statement, unless the definition has changed since `schema` was read.
+    @property
+    def undo(self) -> UndoRun:
+        """The job of the undo."""
+        if self._undo is None:
+            raise AssertionError("only an undo replaces the definition")
+        return self._undo
+
+    async def replace_definition(
+        self, definition: Database, *, final: Database, continues: bool, closed_clusters: Collection[int] = ()
+    ) -> None:
+        """Apply one schema step of an undo, unless the definition has changed since `schema` was read.
+
+        If the undo `continues`, the step also marks it as unfinished, and closes exactly `closed_clusters` to other
+        writers. Otherwise it removes the marker. `final` is the definition at the end of the undo.
 
         Raises the errors of `DaemonAdmin.replace_definition`.
         """
+        marker = None
+        if continues:
+            marker = self.undo.build_marker(self.schema.definition, definition, final, closed_clusters)
         request = ReplaceDefinitionRequest(
             database=self.schema.name,
             expected_definition=_remove_counters(self.schema.definition),
             definition=definition,
+            unfinished_undo=marker,
             statement_id=self.statement_id,
             statement_continues=continues,
             **self._undo_fields,
         )
         await self.client.admin.replace_definition(request)
         self._undo_fields = {}
+
+    def has_marker_of_step(self, *, continues: bool, closed_clusters: Collection[int] = ()) -> bool:
+        """Return whether a step with these arguments would leave the marker of the undo as it is in `schema`."""
+        if continues:
+            return self.undo.has_marked(self.schema.definition, closed_clusters)
+        return not self.schema.definition.HasField("unfinished_undo")
 
     async def refresh_schema(self) -> None:
         """Reload the schema. Raises DatabaseReplaced if the name now belongs to a different database."""

@@ -72,6 +72,7 @@ class CompiledSchema(Schema):
     def __init__(self, definition: Database) -> None:
         super().__init__(definition)
         self.importing: bool = definition.state == IMPORTING
+        self.clusters_closed_by_undo = frozenset(definition.unfinished_undo.closed_clusters)
         # Plans by class name, built on first use.
         self._plans: dict[str, ClassPlan] = {}
         self._cluster_plans: dict[int, ClassPlan | None] = {}

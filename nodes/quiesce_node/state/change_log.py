@@ -312,6 +312,9 @@ def _append_command_change(working: WorkingState, command: Command, position: Ch
     undo_step = command.replace_definition
     change.statement_id = undo_step.statement_id or derive_statement_id(*position, state.time_ms)
     change.statement_continues = undo_step.statement_continues
+    if undo_step.statement_id:
+        # A step that only changes `unfinished_undo` still begins or ends its statement.
+        change.hidden = False
     change.undoes.extend(undo_step.undoes)
     if undo_step.HasField("undoes_period"):
         change.undoes_period.CopyFrom(undo_step.undoes_period)
@@ -391,12 +394,13 @@ def _describe_altered_database(
 
 
 def _get_visible_part(schema: CompiledSchema) -> Database:
-    """Return a definition without hidden record clusters and `changed_at`, which the first steps of a merge modify."""
+    """Return a definition without what a merge's first steps change, and without the marker of an undo."""
     message = Database()
     message.CopyFrom(schema.definition)
     del message.clusters[:]
     message.clusters.extend(cluster for cluster in schema.definition.clusters if not cluster.importing)
     message.changed_at = 0
+    message.ClearField("unfinished_undo")
     return message
 
 

@@ -20,6 +20,7 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 from quiesce.date_keys import unpack_zone_offsets
 from quiesce.errors import (
     FINAL_OUTCOME_FIELD,
+    ClassClosedForUndo,
     DuplicateKey,
     InvalidRequest,
     LastAdministrator,
@@ -51,6 +52,7 @@ from quiesce_core.schema.write_budget import WriteBudget, price_repeated_outcome
 from quiesce_node import levels
 from quiesce_node.state import audit, change_log, databases, divergence, leases, membership, recovery, roles, standby
 from quiesce_node.state.sessions import SESSION_NUMBER_BITS, check_same_request, encode_canonical
+from quiesce_node.state.undo_marker import find_closed_clusters
 from quiesce_node.state.working import WorkingState, WriteSet
 from quiesce_node.state.writes.applier import apply_write_request
 from quiesce_node.store.engine import INDEXES
@@ -242,6 +244,9 @@ def _apply_write_command(working: WorkingState, command: Command, position: Comm
         databases.check_grant(working.state, command.user, schema.name)
         write_set = WriteSet(working.pending)
         strict_values = levels.has_strict_values(working.state.level)
+        closed_by_undo = schema.clusters_closed_by_undo
+        if closed_by_undo:
+            closed_by_undo = find_closed_clusters(schema, request.statement_id, command.user)
         apply_write_request(
             write_set,
             schema,
@@ -253,10 +258,15 @@ def _apply_write_command(working: WorkingState, command: Command, position: Comm
             strict_values=strict_values,
             zone=unpack_zone_offsets(command.zone_offsets.get(schema.time_zone_name)) if command.zone_offsets else None,
             closes_security=command.closes_security,
+            closed_by_undo=closed_by_undo,
         )
         if working.state.change_log is not None:
             change_log.record_write(working, command, position.to_change_position(), schema, write_set, budget)
         write_set.commit()
+    except ClassClosedForUndo:
+        # Like a throttling error, this one is not stored in the session.
+        working.user_work.add_work(command, budget.recurring_work)
+        raise
     except QuiesceError as error:
         if error.scope is Scope.NODE:
             # A local fault, such as a disk error, must stop this node: the other replicas will apply the write.
@@ -309,7 +319,7 @@ def _dispatch_command(working: WorkingState, command: Command, kind: str | None,
         )
         return Outcome(database=database)
     if kind == "replace_definition":
-        databases.replace_database_definition(working, command.replace_definition, index)
+        databases.replace_database_definition(working, command.replace_definition, command.user, index)
         return Outcome(done=Done())
     if kind == "build_index":
         _apply_index_build_step(working, command.build_index, position)

@@ -59,6 +59,7 @@ from quiesce_core.schema.security import check_security_unchanged
 from quiesce_core.schema.write_budget import WriteBudget, price_definition
 from quiesce_node.levels import binds_grants
 from quiesce_node.state.change_log import check_dictionary_keys
+from quiesce_node.state.undo_marker import check_closed_classes, set_marker
 from quiesce_node.state.used_ids import remember_used_ids
 from quiesce_node.state.working import WorkingState
 from quiesce_node.store import index_entries, keys
@@ -254,6 +255,7 @@ def alter_schema(
         UnknownDatabase, InvalidSchemaChange, UnknownClass: one of the changes is invalid.
         DatabaseReplaced, DefinitionOutdated: the schema is not the one that the client has read.
         SecurityClassClosed: `closes_security` is set, and the changes affect a security class.
+        ClassClosedForUndo: the changes affect the record clusters of a class that an undo has closed.
         UnfitValue: a class that contains vertices or edges is dropped without `unsafe`.
         DefinitionTooLarge: the definition would not fit in a message.
         BatchTooLarge: the changes together exceed the work budget.
@@ -273,6 +275,7 @@ def alter_schema(
     nonempty_clusters = set(working.list_filled_clusters(old_schema.id, old_schema.clusters))
     if closes_security:
         _check_security_classes(old_schema, new_schema, result.dropped_clusters, nonempty_clusters)
+    check_closed_classes(old_schema, new_schema, result.dropped_clusters)
     dropped_with_class = _check_dropped_classes(old_schema, request, nonempty_clusters & set(result.dropped_clusters))
     _check_no_dangling_edges(old_schema, new_schema, nonempty_clusters - dropped_with_class)
     migration = index_entries.plan_index_changes(old_schema, new_schema, nonempty_clusters, result.dropped_clusters)
@@ -295,7 +298,9 @@ def alter_schema(
     )
 
 
-def replace_database_definition(working: WorkingState, request: ReplaceDefinitionRequest, log_index: int) -> None:
+def replace_database_definition(
+    working: WorkingState, request: ReplaceDefinitionRequest, user: str, log_index: int
+) -> None:
     """Apply one schema step of an undo: replace a database's definition, if that loses no later work.
 
     Raises:
@@ -305,10 +310,18 @@ def replace_database_definition(working: WorkingState, request: ReplaceDefinitio
     old_schema = working.get_schema(request.database)
     if request.expected_definition != old_schema.definition:
         raise DefinitionOutdated(database=old_schema.name, detail="its schema was changed")
+    if old_schema.definition.HasField("unfinished_undo") and not request.HasField("definition"):
+        message = copy.deepcopy(old_schema.definition)
+        message.changed_at = log_index
+        set_marker(message, request, user)
+        working.set_database(message)
+        return
+
     next_cluster, next_index = working.get_next_ids(old_schema.id)
     result = replace_definition(
         old_schema.definition, request.definition, next_cluster=next_cluster, next_index=next_index
     )
+    set_marker(result.message, request, user)
     new_schema = CompiledSchema(result.message)
     work = _check_definition_work(old_schema, new_schema)
 

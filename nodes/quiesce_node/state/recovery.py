@@ -131,7 +131,10 @@ def publish_recovered(working: WorkingState, request: PublishRecoveredRequest, u
             raise DatabaseImporting(database=replaced.name)
         used_ids.remember_used_ids(working, replaced)
         databases.release_name(working, replaced, user, log_index)
-        _put_into_service(working, replaced.definition, request.replaced_name, log_index)
+        # An undo cannot be finished in a database that has been replaced, so the replacement abandons it.
+        retired = copy.deepcopy(replaced.definition)
+        retired.ClearField("unfinished_undo")
+        _put_into_service(working, retired, request.replaced_name, log_index)
     published = _put_into_service(working, definition, request.new_name, log_index)
     databases.claim_name(working, published.definition, user, log_index)
 

@@ -187,6 +187,7 @@ class ReplaceDefinitionRequest(_message.Message):
     UNDOES_FIELD_NUMBER: _builtins.int
     UNDOES_PERIOD_FIELD_NUMBER: _builtins.int
     STATEMENT_CONTINUES_FIELD_NUMBER: _builtins.int
+    UNFINISHED_UNDO_FIELD_NUMBER: _builtins.int
     database: _builtins.str
     statement_id: _builtins.int
     """As in WriteRequest."""
@@ -201,13 +202,18 @@ class ReplaceDefinitionRequest(_message.Message):
     @_builtins.property
     def definition(self) -> _databases_pb2.Database:
         """Only its record clusters, classes, indexes and preserved sections are used. An index with an id is the existing
-        index with that id. An index without an id is created, and built like any other new index.
+        index with that id. An index without an id is created, and built like any other new index. If the database has an
+        unfinished undo, leave this field unset to change only `unfinished_undo`.
         """
 
     @_builtins.property
     def undoes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
     def undoes_period(self) -> _changes_pb2.StatementPeriod: ...
+    @_builtins.property
+    def unfinished_undo(self) -> _databases_pb2.UnfinishedUndo:
+        """Replaces `Database.unfinished_undo`. If unset, that field is cleared. Needs cluster level 6."""
+
     def __init__(
         self,
         *,
@@ -218,10 +224,11 @@ class ReplaceDefinitionRequest(_message.Message):
         undoes: _abc.Iterable[_builtins.int] | None = ...,
         undoes_period: _changes_pb2.StatementPeriod | None = ...,
         statement_continues: _builtins.bool = ...,
+        unfinished_undo: _databases_pb2.UnfinishedUndo | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["definition", b"definition", "expected_definition", b"expected_definition", "undoes_period", b"undoes_period"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["definition", b"definition", "expected_definition", b"expected_definition", "undoes_period", b"undoes_period", "unfinished_undo", b"unfinished_undo"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "definition", b"definition", "expected_definition", b"expected_definition", "statement_continues", b"statement_continues", "statement_id", b"statement_id", "undoes", b"undoes", "undoes_period", b"undoes_period"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "definition", b"definition", "expected_definition", b"expected_definition", "statement_continues", b"statement_continues", "statement_id", b"statement_id", "undoes", b"undoes", "undoes_period", b"undoes_period", "unfinished_undo", b"unfinished_undo"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -101,7 +101,7 @@ class SchemaUndo:
 
     def is_final(self) -> bool:
         """Return whether the live definition needs no further step."""
-        return self._is_live(self._plan.final)
+        return self._is_live(self._plan.final) and self._live.has_marker_of_step(continues=False)
 
     def _plan_relaxing_step(self) -> Database:
         self._make_plan(record_counts=None)
@@ -123,6 +123,7 @@ class SchemaUndo:
             if key.kind is ItemKind.INDEX and task.original is not None and key not in self._planner.conflicts:
                 await self._restore_index(key)
         self.refuse_conflicts()
+        await self._reach_definition(self._plan_restoring_step, is_last=True)
 
     def _plan_restoring_step(self, new_index_name: str = "") -> Database:
         """Return the final definition, in which only the index `new_index_name` has to be built."""
@@ -174,21 +175,27 @@ class SchemaUndo:
         )
         await self._live.refresh_schema()
 
-    async def _reach_definition(self, plan_step: Callable[[], Database | None]) -> None:
+    async def _reach_definition(self, plan_step: Callable[[], Database | None], *, is_last: bool = False) -> None:
         """Apply the step that `plan_step` returns, until it returns None or the live definition."""
         for _ in range(RECOVERY_WRITE_ATTEMPTS):
             target = plan_step()
-            if target is None or self._is_live(target):
+            if target is None:
                 return
+            # The marker must outlast an index build and a conflict, because both can leave the undo unfinished.
+            is_complete = target == self._plan.final and all(index.id for index in target.indexes)
+            continues = self._has_records_to_write or not (is_last or (is_complete and not self._planner.conflicts))
+            if self._is_live(target):
+                needs_marker = self._has_records_to_write or not continues
+                if not needs_marker or self._live.has_marker_of_step(continues=continues):
+                    return
             self._attempt.report_progress("schema")
             await self._attempt.check_ownership()
             self._planner.expect_definition(target)
-            continues = self._has_records_to_write or len(target.indexes) < len(self._plan.final.indexes)
             hit_failpoint("recovery.undo.schema.before")
             with contextlib.suppress(DefinitionOutdated):
                 # A step whose response was lost cannot do harm later, because it expects today's definition.
                 with contextlib.suppress(OutcomeUnknown):
-                    await self._live.replace_definition(target, continues=continues)
+                    await self._live.replace_definition(target, final=self._plan.final, continues=continues)
                 self.has_begun = True
             hit_failpoint("recovery.undo.schema.after")
             await self._live.refresh_schema()

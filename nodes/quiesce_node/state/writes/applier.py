@@ -70,6 +70,7 @@ def apply_write_request(
     budget: WriteBudget,
     strict_values: bool,
     closes_security: bool,
+    closed_by_undo: frozenset[int],
     zone: ZoneOffsets | None,
 ) -> None:
     """Execute the operations of a write request, collect their effects in `write_set`, and fill in `response`.
@@ -77,13 +78,14 @@ def apply_write_request(
     On success, the caller commits the write set. On error, it must discard both the write set and the response.
     `encoded` is the serialized request, which the native fast path reads. All work is charged to `budget`.
     `strict_values` enables the rules of `levels.has_strict_values`, and `closes_security` refuses the security classes.
+    `closed_by_undo` are the record clusters that an undo has closed to this write.
     `zone` is the database's time zone as the leader has logged it, or None if DATEs count as plain times.
 
     Raises:
         QuiesceError: one of UnknownClass, UnknownRecordCluster, UnknownRecord, UnknownIndex, IndexNotMaintained,
             StaleVersion, PositionTaken, DuplicateKey, InvalidDocument, InvalidRequest, ConstraintViolated,
             DatabaseImporting, DatabaseNotImporting, DatabaseReplaced, BatchTooLarge, RecordTooLarge, EngineCluster,
-            InvalidEdge, UnknownVertexKey, EdgeFieldChanged, VertexHasEdges, SecurityClassClosed.
+            InvalidEdge, UnknownVertexKey, EdgeFieldChanged, VertexHasEdges, SecurityClassClosed, ClassClosedForUndo.
     """
     # A client can specify the id (0 accepts any), to detect that another database has taken over the name.
     if request.database_id not in (0, schema.id):
@@ -93,7 +95,14 @@ def apply_write_request(
     response.index = log_index
 
     draft = WriteDraft(
-        write_set, schema, log_index, budget, strict_values=strict_values, closes_security=closes_security, zone=zone
+        write_set,
+        schema,
+        log_index,
+        budget,
+        strict_values=strict_values,
+        closes_security=closes_security,
+        closed_by_undo=closed_by_undo,
+        zone=zone,
     )
     try:
         if not _try_native_creates(draft, operations, encoded, response):
@@ -128,7 +137,7 @@ def _try_native_creates(
     if draft.strict_values and plan.unsupported_patterns:
         return False
     cluster = plan.default_cluster
-    draft.closed_classes.check_cluster(cluster)
+    draft.check_cluster_open(cluster)
     first_position, record_count = write_set.get_counter(database_id, cluster)
     next_position = first_position + len(operations)
     # The general path also reports writes to OrientDB's internal record clusters, and running out of positions.
@@ -359,7 +368,7 @@ class _WriteApplier:
         if not schema.is_cluster_importing(cluster):
             raise DatabaseNotImporting(database=schema.name)
         schema.check_cluster_exportable(cluster)
-        self.draft.closed_classes.check_cluster(cluster)
+        self.draft.check_cluster_open(cluster)
 
         positions, bodies, records = parse_bulk_load(schema.id, bulk_load)
         next_position, count = write_set.get_counter(schema.id, cluster)
@@ -552,7 +561,7 @@ class _WriteApplier:
         if create.HasField("cluster") and schema.is_cluster_importing(create.cluster):
             raise UnknownRecordCluster(cluster=create.cluster, database=schema.name)
         cluster, plan = self._find_record_cluster(create)
-        self.draft.closed_classes.check_cluster(cluster)
+        self.draft.check_cluster_open(cluster)
         if cluster in schema.engine_clusters:
             schema.check_cluster_exportable(cluster)
         return cluster, plan

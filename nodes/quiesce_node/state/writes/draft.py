@@ -6,6 +6,7 @@ from typing import Any
 from quiesce.date_keys import ZoneOffsets, has_twin_keys, list_twins
 from quiesce.errors import DatabaseImporting, InvalidRequest, StaleVersion, UnknownRecord, UnknownRecordCluster
 from quiesce.indexing import IndexPlan, build_index_entries
+from quiesce.records.undo_marker import build_closed_error
 from quiesce_core.schema.compiled_schema import ClassPlan, CompiledSchema
 from quiesce_core.schema.constraints import Constraint, check_constraints, check_read_only_unchanged
 from quiesce_core.schema.security import NOTHING_CLOSED
@@ -29,6 +30,7 @@ class WriteDraft:
         *,
         strict_values: bool,
         closes_security: bool,
+        closed_by_undo: frozenset[int],
         zone: ZoneOffsets | None,
     ) -> None:
         self.write_set = write_set
@@ -37,6 +39,7 @@ class WriteDraft:
         self.strict_values = strict_values
         # The security classes that this write must not touch. An import of a new database may write to them.
         self.closed_classes = schema.security if closes_security and not schema.importing else NOTHING_CLOSED
+        self._closed_by_undo = closed_by_undo
         # Set if a DATE may be stored in several forms, which count as one value. See `quiesce.date_keys`.
         self._zone = zone
         # The unique keys whose twins `finish` must check.
@@ -67,6 +70,13 @@ class WriteDraft:
             self.budget.pay_for_class(plan.prices)
         return plan
 
+    def check_cluster_open(self, cluster: int) -> None:
+        """Raise SecurityClassClosed or ClassClosedForUndo if this write may not use a record cluster."""
+        if cluster in self.closed_classes.clusters:
+            self.closed_classes.check_cluster(cluster)
+        if cluster in self._closed_by_undo:
+            raise build_closed_error(self.schema, cluster)
+
     def read_existing_record(
         self,
         cluster: int,
@@ -80,7 +90,7 @@ class WriteDraft:
 
         Raises:
             UnknownRecord: the record does not exist.
-            SecurityClassClosed: the caller may not use the record.
+            SecurityClassClosed, ClassClosedForUndo: the caller may not use the record.
             StaleVersion: `expected_version` is set and does not match.
         """
         # Data that is still being imported is hidden from clients.
@@ -88,7 +98,7 @@ class WriteDraft:
             raise DatabaseImporting(database=self.schema.name)
         if self.schema.get_cluster(cluster).importing:
             raise UnknownRecordCluster(cluster=cluster, database=self.schema.name)
-        self.closed_classes.check_cluster(cluster)
+        self.check_cluster_open(cluster)
         key = RECORD.pack(self.schema.id, cluster, position)
         if read is None:
             read = self.write_set.get_record

@@ -339,7 +339,7 @@ class GraphWriter:
             for key in record_keys:
                 self._refuse_new_links(key[_DATABASE_BYTES:], plan)
             return
-        self._draft.closed_classes.check_cluster(cluster)
+        self._draft.check_cluster_open(cluster)
         for values in self._draft.write_set.read_record_chunks(record_keys, _CHUNK_BYTES):
             chunk_bytes = sum(map(len, filter(None, values.values())))
             self._draft.budget.pay_for_graph_record(chunk_bytes, len(values))

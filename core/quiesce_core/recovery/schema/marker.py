@@ -1,0 +1,100 @@
+"""The marker that an undo of schema changes keeps in the database's definition from its first change to its last.
+
+The marker closes classes to other writers, and contains all that is needed to report, finish or abandon the undo, even
+if its job was deleted or ran in another cluster. See docs/decisions/0126.
+"""
+
+import copy
+from collections.abc import Collection, Container
+from dataclasses import dataclass
+
+from quiesce.errors import EarlierUndoUnfinished, LevelTooLow
+from quiesce.v1.databases_pb2 import Database, UnfinishedUndo
+from quiesce.v1.recovery_job_pb2 import RecoverRequest
+from quiesce_core.recovery.schema.tracing import ItemKind, split_definition
+from quiesce_core.recovery.undo_ids import UNDO_MARKER_LEVEL, derive_undo_id
+
+_LISTED_CHANGES = 20
+
+
+@dataclass(frozen=True)
+class UndoRun:
+    """One job of an undo, in a cluster at `level`. Below UNDO_MARKER_LEVEL, it has no marker and closes nothing."""
+
+    job_id: str
+    request: RecoverRequest
+    level: int
+
+    @property
+    def statement_id(self) -> int:
+        """The id under which this job writes."""
+        return derive_undo_id(self.job_id)
+
+    def check_can_close(self) -> None:
+        """Raise LevelTooLow if the nodes cannot close classes yet."""
+        if self.level < UNDO_MARKER_LEVEL:
+            raise LevelTooLow(level=self.level, needed=UNDO_MARKER_LEVEL)
+
+    def check_takes_over(self, live: Database, related_ids: Container[int]) -> None:
+        """Raise EarlierUndoUnfinished if there is an unfinished undo that this one neither continues nor reverts.
+
+        `related_ids` are the selected statements and their undos.
+        """
+        marker = live.unfinished_undo
+        if any(run_id != self.statement_id and run_id not in related_ids for run_id in marker.statement_ids):
+            raise EarlierUndoUnfinished(database=live.name, job_id=marker.job_id)
+
+    def has_marked(self, live: Database, closed_clusters: Collection[int]) -> bool:
+        """Return whether the definition already has this job's marker with these record clusters, or can have none."""
+        marker = live.unfinished_undo
+        is_current = marker.job_id == self.job_id and set(marker.closed_clusters) == set(closed_clusters)
+        return (is_current and live.HasField("unfinished_undo")) or self.level < UNDO_MARKER_LEVEL
+
+    def build_marker(
+        self, live: Database, target: Database, final: Database, closed_clusters: Collection[int]
+    ) -> UnfinishedUndo | None:
+        """Return the marker for a step from `live` to `target`, on the way to `final`. Raises LevelTooLow."""
+        if closed_clusters:
+            self.check_can_close()
+        if self.level < UNDO_MARKER_LEVEL:
+            return None
+        earlier_ids = [run_id for run_id in live.unfinished_undo.statement_ids if run_id != self.statement_id]
+        remaining_changes = _describe_changes(target, final)
+        return UnfinishedUndo(
+            job_id=self.job_id,
+            statement_ids=[*earlier_ids, self.statement_id],
+            closed_clusters=sorted(closed_clusters),
+            request=_build_finishing_request(self.request).SerializeToString(),
+            remaining_changes=remaining_changes[:_LISTED_CHANGES],
+            remaining_change_count=len(remaining_changes),
+        )
+
+
+def _build_finishing_request(request: RecoverRequest) -> RecoverRequest:
+    """Return a request that selects exactly the same statements at any later time."""
+    undo = copy.deepcopy(request.undo)
+    undo.ClearField("resolved")
+    if request.undo.resolved.HasField("period"):
+        undo.period.CopyFrom(request.undo.resolved.period)
+    return RecoverRequest(
+        undo=undo, on_conflict=request.on_conflict, allow_steps=request.allow_steps, force=request.force
+    )
+
+
+def _describe_changes(current: Database, final: Database) -> list[str]:
+    """Describe the steps from one definition to another, as in `restore index Item.code`. Indexes come first."""
+    current_items = split_definition(current)
+    final_items = split_definition(final)
+    class_names = {
+        key.name: item.name for key, item in (current_items | final_items).items() if key.kind is ItemKind.CLASS
+    }
+    descriptions = []
+    for key in sorted(final_items | current_items, key=lambda key: key.kind is not ItemKind.INDEX):
+        item = final_items.get(key)
+        if item == current_items.get(key) or key.kind is ItemKind.CLUSTER:
+            continue
+        name = class_names[key.name] if key.kind is ItemKind.CLASS else key.name
+        if key.kind is ItemKind.PROPERTY:
+            name = f"{class_names[key.class_name]}.{name}"
+        descriptions.append(f"{'drop' if item is None else 'restore'} {key.kind.value} {name}")
+    return descriptions
