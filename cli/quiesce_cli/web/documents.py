@@ -49,7 +49,7 @@ from quiesce_cli.web.record_json import (
     row_to_json,
 )
 from quiesce_cli.web.requests import JSON, ResponseBuffer, WebRequest, build_json_response
-from quiesce_cli.web.statements import format_batch_count, refuse_fetch_plan
+from quiesce_cli.web.statements import format_change_details, refuse_fetch_plan
 
 
 async def read_document(request: WebRequest) -> Response:
@@ -230,7 +230,7 @@ async def run_batch(request: WebRequest) -> Response:
         body = ResponseBuffer()
         body.write(b'{"result":[')
         body.write_json_items(map(row_to_json, result.rows))
-        body.write(b"]%b}" % format_batch_count(result.batches))
+        body.write(b"]%b}" % format_change_details(result))
         return body.to_bytes()
 
     return Response(await request.run_in_thread(run_steps), HTTPStatus.OK, media_type=JSON)

@@ -180,6 +180,7 @@ def _run_command(
     ]
     with wrap_errors_after_change("The database was changed", has_changed=result.has_changed):
         response = query_pb2.CommandResponse(count=result.count, created=created, batches=result.batches)
+        response.warnings.extend(map(str, result.violations))
         size_bytes = response.ByteSize()
         limit = get_max_response_bytes(request)
         # Check the size after each row. Protobuf allocates outside Python, so the statement's memory limit misses it.

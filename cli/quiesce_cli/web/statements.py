@@ -160,7 +160,7 @@ class StatementExecution:
         # Set if the statement reads a backup.
         self.origin: dict[str, Any] | None = None
         self._started_s = time.monotonic()
-        self._batches = 0
+        self._change = StatementResult()
 
     # --- response formats
 
@@ -223,7 +223,7 @@ class StatementExecution:
     def _format_json_trailer(self) -> bytes:
         elapsed_ms = (time.monotonic() - self._started_s) * 1_000
         origin = b"" if self.origin is None else b',"origin":' + msgspec.json.encode(self.origin)
-        return format_batch_count(self._batches) + origin + b',"elapsedMs":%d}' % elapsed_ms
+        return format_change_details(self._change) + origin + b',"elapsedMs":%d}' % elapsed_ms
 
     def _read_records(self, rids: Iterable[RID], schema: Schema) -> dict[RID, RecordRow]:
         """Read the current version of the given records, skipping any that do not exist."""
@@ -264,7 +264,7 @@ class StatementExecution:
             self._session.client.raw, self._thread, self._session.database, statement, values, named
         )
         self._request.changed |= result.has_changed
-        self._batches = result.batches
+        self._change = result
         return result
 
     def _execute_select(self, select: Select) -> Iterator[SqlRow]:
@@ -302,9 +302,12 @@ def _asks_for_name(select: Select, user: str) -> bool:
     return False
 
 
-def format_batch_count(batches: int) -> bytes:
-    """Return the `batches` field, which shows that the changes took several writes. It is empty for a single write."""
-    return b',"batches":%d' % batches if batches > 1 else b""
+def format_change_details(result: StatementResult) -> bytes:
+    """Return the field `batches` if the changes took several writes, and `warnings` if there are any."""
+    fields = b',"batches":%d' % result.batches if result.batches > 1 else b""
+    if result.violations:
+        fields += b',"warnings":' + msgspec.json.encode(list(map(str, result.violations)))
+    return fields
 
 
 def _collect_edge_rids(vertices: Iterable[RecordRow], prefix: str) -> set[RID]:

@@ -13,7 +13,7 @@ from quiesce.client.results import AsyncScan, GetResult, LookupResult, WriteResu
 from quiesce.client.sql.options import StatementOptions
 from quiesce.client.value_rules import ValueRules
 from quiesce.client.watch import WatchEvent, build_watch_request, stream_events
-from quiesce.records import RID, CommandResult, Record, Row, arguments, encode_key
+from quiesce.records import RID, CommandResult, PropertyViolation, Record, Row, arguments, encode_key
 from quiesce.records.arguments import Duration, SqlParameters
 from quiesce.records.changes import WatchToken
 from quiesce.rpc.method import Idempotency
@@ -533,29 +533,43 @@ class AsyncDatabase:
         linked_class: str = "",
         mandatory: bool = False,
         not_null: bool = False,
-    ) -> None:
+        unsafe: bool = False,
+    ) -> list[PropertyViolation]:
         """Declare a property of a class. Does nothing if the property already exists with the same definition.
+
+        The records of the class are read first, to check that the type does not change what their values mean.
 
         Args:
             class_name: the class.
             name: the property name.
             type: the OrientDB type name, such as "STRING", "INTEGER", "DATE", "LINK" or "EMBEDDEDLIST".
             linked_class: the class of the records that a LINK, LINKLIST, LINKSET or LINKMAP points to.
-            mandatory: records must have the field. Existing records are not checked.
+            mandatory: records must have the field.
             not_null: the field must not be null.
+            unsafe: do not read the stored records, so that none can make the call fail or be reported.
+
+        Returns:
+            The stored records that violate the new property, for example because they lack a mandatory field.
 
         Raises:
+            StoredValuesUnfit: the type would change a stored value, such as 19.99 as INTEGER.
             UnknownClass: there is no such class.
             InvalidSchemaChange: the property exists with a different definition, or the type does not exist.
             OutcomeUnknown: the response was lost. It is safe to retry the call.
 
         Example:
             >>> shop.create_property("Person", "email", "STRING", not_null=True)
+            []
         """
         change = schema.build_property_change(
             class_name, name, type, linked_class=linked_class, mandatory=mandatory, not_null=not_null
         )
-        await self._raw.ensure_schema_change(self.name, change, timeout_s=None)
+        if unsafe:
+            await self._raw.ensure_schema_change(self.name, change, timeout_s=None)
+            return []
+        from quiesce.client.sql.statements import ensure_property
+
+        return await ensure_property(self._raw, self.name, change)
 
     async def create_index(
         self,

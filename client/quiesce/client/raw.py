@@ -282,7 +282,9 @@ class AsyncRawClient:
         with wrap_errors_after_change("The schema was changed, except for an index", has_changed=has_other_changes):
             return await self._finish_index_creation(database, changes, timeout_s)
 
-    async def ensure_schema_change(self, database: str, change: SchemaChange, timeout_s: float | None) -> None:
+    async def ensure_schema_change(
+        self, database: str, change: SchemaChange, timeout_s: float | None
+    ) -> databases_pb2.Database:
         """Create a class, property or index, and succeed if it already exists with the requested definition."""
         call = rpc.Databases.AlterSchema(
             database=arguments.check_database_name(database), changes=[change], max_response_bytes=MESSAGE_BYTES
@@ -300,7 +302,7 @@ class AsyncRawClient:
                 definition = await self.get_definition(database)
             if not schema.is_applied(change, definition):
                 raise
-        await self._finish_index_creation(definition, [change], timeout_s)
+        return await self._finish_index_creation(definition, [change], timeout_s)
 
     async def wait_for_index_builds(
         self,

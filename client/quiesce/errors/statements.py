@@ -1,7 +1,7 @@
 """Errors about SQL statements and transactions."""
 
 from quiesce.errors.base import QuiesceError, Status
-from quiesce.errors.common import NotApplied
+from quiesce.errors.common import InvalidSchemaChange, NotApplied
 
 
 class StatementTooLarge(NotApplied, status=Status.RESOURCE_EXHAUSTED):
@@ -33,6 +33,16 @@ class WrongParameters(NotApplied, status=Status.INVALID_ARGUMENT):
     template = (
         "Invalid statement parameters: {detail}. Check the values that you pass for the statement's `?` or `:name` "
         "placeholders."
+    )
+
+
+class StoredValuesUnfit(InvalidSchemaChange):
+    """A property's new type would change what stored values mean. The fields `count` and `ids` identify the records."""
+
+    template = (
+        "The new type of property {property} does not fit {records}. In {rid}, {detail}. Nothing was changed. Convert "
+        "these values first, with UPDATE. If an old type would convert them back, change it to ANY before. To skip "
+        "this check, end the statement with UNSAFE, or pass `unsafe=True` to `create_property`."
     )
 
 

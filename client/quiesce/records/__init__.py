@@ -9,7 +9,7 @@ from quiesce.records.decoding import decode_document
 from quiesce.records.encoding import encode_columns, encode_document, encode_key
 from quiesce.records.json_text import to_json
 from quiesce.records.operations import Key, create, create_blob, create_edge, delete, expect, expect_free_key, update
-from quiesce.records.record import CommandResult, RawRecord, Record, RecordKind, Row
+from quiesce.records.record import CommandResult, PropertyViolation, RawRecord, Record, RecordKind, Row
 from quiesce.records.types import (
     RID,
     Byte,
@@ -41,6 +41,7 @@ __all__ = [
     "LinkMap",
     "LinkSet",
     "Long",
+    "PropertyViolation",
     "RawRecord",
     "Record",
     "RecordKind",

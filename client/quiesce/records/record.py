@@ -1,7 +1,7 @@
 """The rows, records and statement results that applications receive, and `RawRecord`, the undecoded form."""
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Any, Self, cast
 
@@ -222,6 +222,35 @@ def copy_restored_dates(source: Record, target: Record) -> Record:
 
 
 @dataclass(frozen=True, slots=True)
+class PropertyViolation:
+    """The stored records that violate a new or tightened constraint. `str` gives a warning for people.
+
+    Attributes:
+        property: the class and the property, such as `Item.price`.
+        count: the number of records. It is 0 if a constraint could not be checked, and `detail` then says why.
+        first_ids: the ids of the first ten records.
+        detail: what is wrong with the first record.
+    """
+
+    property: str
+    count: int
+    first_ids: list[RID]
+    detail: str
+
+    def __str__(self) -> str:
+        if not self.count:
+            return f"Stored records may violate property {self.property}: {self.detail}."
+        return (
+            f"Property {self.property} is violated by {self.format_records()}. In {self.first_ids[0]}, {self.detail}."
+        )
+
+    def format_records(self) -> str:
+        """Return the count and the first ids, such as `2 stored records (#6:0, #6:3)`."""
+        more = ", ..." if self.count > len(self.first_ids) else ""
+        return f"{self.count:,} stored record{'' if self.count == 1 else 's'} ({', '.join(self.first_ids)}{more})"
+
+
+@dataclass(frozen=True, slots=True)
 class CommandResult:
     """The result of a script, or of a statement that modifies data or the schema.
 
@@ -233,6 +262,7 @@ class CommandResult:
         batches: the number of atomic writes. If it is above 1, other clients and snapshots may have seen a partial
             result.
         statement_ids: the ids to use for undoing the changes. A script has one for each statement or transaction.
+        violations: the stored records that violate a constraint which was added or tightened.
 
     Example:
         >>> result = shop.command("INSERT INTO Person SET name = 'Alan'")
@@ -246,6 +276,7 @@ class CommandResult:
     schema_changed: bool
     batches: int
     statement_ids: list[int]
+    violations: list[PropertyViolation] = field(default_factory=list)
 
 
 def remove_assigned_keys(document: Mapping[str, Any]) -> dict[str, Any]:

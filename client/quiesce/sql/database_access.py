@@ -30,6 +30,9 @@ type ScannedRecord = Record | RawRecord
 type Fetch = Callable[[Sequence[RID]], Iterable[RawRecord]]
 # Maximum number of ids in one request. A query with a LIMIT may need only the first records.
 FETCH_IDS = 1_000
+# Number of attempts if nodes fail before the statement has delivered a row or changed a record.
+MAX_ATTEMPTS = 3
+UNCERTAIN_SCHEMA_CHANGE = "The schema may or may not have been changed"
 
 
 class IndexPage(NamedTuple):
@@ -129,6 +132,17 @@ class DatabaseAccess(Protocol):
 
         In that case nothing was changed, and the statement can be retried with a new view.
         """
+
+
+def retry_on_lost_view[Result](database: DatabaseAccess, action: Callable[[], Result]) -> Result:
+    """Return the result of an action that opens a view. If the view is lost, start the action again."""
+    for _ in range(MAX_ATTEMPTS - 1):
+        try:
+            return action()
+        except QuiesceError as error:
+            if not database.is_view_lost(error):
+                raise
+    return action()
 
 
 def _fetch_batches(fetch: Fetch, rids: Sequence[RID]) -> Iterator[list[RawRecord | None]]:

@@ -5,16 +5,24 @@ Both retry with a new view if a node fails before the statement has returned a r
 
 from collections.abc import Generator, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 from quiesce.errors import DefinitionOutdated, InvalidRequest, QuiesceError, note_interrupt
-from quiesce.sql.database_access import DatabaseAccess
+from quiesce.records import PropertyViolation
+from quiesce.sql.database_access import MAX_ATTEMPTS, UNCERTAIN_SCHEMA_CHANGE, DatabaseAccess, retry_on_lost_view
 from quiesce.sql.expressions.aggregates import AGGREGATE_NAMES
 from quiesce.sql.expressions.functions import get_builtin_function
 from quiesce.sql.expressions.graph import GRAPH_FUNCTIONS
 from quiesce.sql.reads.queries import QueryExecutor
 from quiesce.sql.record_writes import MAX_CONFLICT_RETRIES, back_off_after_conflict
 from quiesce.sql.rows import SqlRow
-from quiesce.sql.schema_statements import SchemaStatement, plan_schema_changes
+from quiesce.sql.schema_statements import (
+    AlterClass,
+    AlterProperty,
+    CreateProperty,
+    SchemaStatement,
+    plan_schema_changes,
+)
 from quiesce.sql.syntax import (
     CreateEdge,
     CreateVertex,
@@ -35,8 +43,6 @@ from quiesce.v1.databases_pb2 import Database
 
 # Not a `type` alias, because `isinstance` rejects those.
 WriteStatement = RecordStatement | SchemaStatement
-# Number of attempts if nodes fail before the statement has delivered a row or changed a record.
-MAX_ATTEMPTS = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +61,8 @@ class StatementResult:
     rows: Sequence[SqlRow] = ()
     # The ids that identify the writes in the change log. A script uses one id for each statement or transaction.
     statement_ids: Sequence[int] = field(default=(), compare=False)
+    # The stored records that violate a constraint which the statement has added or tightened.
+    violations: Sequence[PropertyViolation] = ()
 
     @property
     def has_changed(self) -> bool:
@@ -116,16 +124,14 @@ def run_command(database: DatabaseAccess, statement: object) -> StatementResult:
     """
     if not isinstance(statement, WriteStatement):
         raise InvalidRequest(detail="`command` takes a statement that changes records or the schema; use `query`")
-    for retries_left in reversed(range(MAX_ATTEMPTS)):
-        try:
-            with StatementProgress() as progress:
-                result = execute_write_statement(database, statement, progress)
-            statement_ids = (progress.statement_id,) if progress.batches else ()
-            return replace(result, batches=progress.batches, statement_ids=statement_ids)
-        except QuiesceError as error:
-            if not retries_left or not database.is_view_lost(error):
-                raise
-    raise AssertionError
+
+    def run_attempt() -> StatementResult:
+        with StatementProgress() as progress:
+            result = execute_write_statement(database, statement, progress)
+        statement_ids = (progress.statement_id,) if progress.batches else ()
+        return replace(result, batches=progress.batches, statement_ids=statement_ids)
+
+    return retry_on_lost_view(database, run_attempt)
 
 
 def execute_write_statement(
@@ -146,9 +152,18 @@ def execute_write_statement(
 
 
 def _change_schema(database: DatabaseAccess, statement: SchemaStatement) -> StatementResult:
+    if isinstance(statement, CreateProperty | AlterProperty | AlterClass) and not statement.unsafe:
+        # Deferred, because most programs never change a schema.
+        from quiesce.sql.checked_changes import apply_checked_change
+
+        # Setting a type again repeats the check, in case a client died before its second scan.
+        sets_type = isinstance(statement, AlterProperty) and statement.attribute == "TYPE"
+        plan = partial(plan_schema_changes, statement)
+        definition, violations = apply_checked_change(database, plan, rechecks_type=sets_type)
+        return StatementResult(database=definition, violations=violations)
     with database.open_view() as view:
         changes = plan_schema_changes(statement, view.schema)
-    with note_interrupt("The schema may or may not have been changed"):
+    with note_interrupt(UNCERTAIN_SCHEMA_CHANGE):
         return StatementResult(database=database.alter_schema(changes) if changes else None)
 
 

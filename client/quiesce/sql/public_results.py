@@ -44,6 +44,7 @@ def convert_result(result: StatementResult) -> CommandResult:
         schema_changed=result.database is not None,
         batches=result.batches,
         statement_ids=list(result.statement_ids),
+        violations=list(result.violations),
     )
 
 

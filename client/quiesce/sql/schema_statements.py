@@ -37,11 +37,12 @@ class CreateClass:
 
 @dataclass(frozen=True, slots=True)
 class AlterClass:
-    """ALTER CLASS name attribute value."""
+    """ALTER CLASS name attribute value. `unsafe` skips the check of stored values against inherited properties."""
 
     name: str
     attribute: str
     value: str | None
+    unsafe: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +56,7 @@ class DropClass:
 
 @dataclass(frozen=True, slots=True)
 class CreateProperty:
-    """CREATE PROPERTY class.name type [linked type or class] (attributes)."""
+    """CREATE PROPERTY class.name type [linked type or class] (attributes). `unsafe` skips the check of records."""
 
     class_name: str
     name: str
@@ -63,16 +64,18 @@ class CreateProperty:
     linked: str | None = None
     attributes: Attributes = ()
     if_not_exists: bool = False
+    unsafe: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class AlterProperty:
-    """ALTER PROPERTY class.name attribute value."""
+    """ALTER PROPERTY class.name attribute value. `unsafe` skips the check of stored values."""
 
     class_name: str
     name: str
     attribute: str
     value: str | None
+    unsafe: bool = False
 
 
 @dataclass(frozen=True, slots=True)

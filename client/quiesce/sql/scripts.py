@@ -26,9 +26,8 @@ from quiesce.records.record import restore_dates
 from quiesce.records.schema import Schema
 from quiesce.records.screening import OperationScreen
 from quiesce.records.temporary_ids import is_generated_temporary_id
-from quiesce.sql.database_access import DatabaseAccess
+from quiesce.sql.database_access import MAX_ATTEMPTS, DatabaseAccess
 from quiesce.sql.execution import (
-    MAX_ATTEMPTS,
     StatementResult,
     WriteStatement,
     check_calls,
@@ -192,6 +191,7 @@ def _run_steps(database: DatabaseAccess, steps: Sequence[ScriptStep]) -> Stateme
         batches=sum(change.batches for change in committed),
         rows=result.rows,
         statement_ids=[statement_id for change in committed for statement_id in change.statement_ids],
+        violations=[violation for change in committed for violation in change.violations],
     )
 
 

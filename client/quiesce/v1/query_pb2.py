@@ -26,7 +26,7 @@ from quiesce.v1 import access_pb2 as quiesce_dot_v1_dot_access__pb2
 from quiesce.v1 import records_pb2 as quiesce_dot_v1_dot_records__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16quiesce/v1/query.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x18quiesce/v1/records.proto\"d\n\rSelectRequest\x12\x10\n\x08\x64\x61tabase\x18\x01 \x01(\t\x12\x11\n\tstatement\x18\x02 \x01(\t\x12\x12\n\nparameters\x18\x03 \x01(\x0c\x12\x1a\n\x12max_response_bytes\x18\x04 \x01(\r\"/\n\x0eSelectResponse\x12\x1d\n\x04rows\x18\x01 \x03(\x0b\x32\x0f.quiesce.v1.Row\"l\n\x03Row\x12 \n\x02id\x18\x01 \x01(\x0b\x32\x14.quiesce.v1.RecordId\x12\x0f\n\x07version\x18\x02 \x01(\r\x12$\n\x04kind\x18\x03 \x01(\x0e\x32\x16.quiesce.v1.RecordKind\x12\x0c\n\x04\x62ody\x18\x04 \x01(\x0c\"f\n\x0e\x43ommandRequest\x12\x10\n\x08\x64\x61tabase\x18\x01 \x01(\t\x12\x11\n\tstatement\x18\x02 \x01(\t\x12\x12\n\nparameters\x18\x03 \x01(\x0c\x12\x1b\n\x12max_response_bytes\x18\x8c\x01 \x01(\r\"w\n\x0f\x43ommandResponse\x12\r\n\x05\x63ount\x18\x01 \x01(\x04\x12#\n\x07\x63reated\x18\x02 \x03(\x0b\x32\x12.quiesce.v1.Record\x12\x10\n\x07\x62\x61tches\x18\x8c\x01 \x01(\r\x12\x1e\n\x04rows\x18\x8d\x01 \x03(\x0b\x32\x0f.quiesce.v1.Row2\x9d\x01\n\x05Query\x12J\n\x06Select\x12\x19.quiesce.v1.SelectRequest\x1a\x1a.quiesce.v1.SelectResponse\"\x07\x90\x02\x01\xc8\xa5\x19\x03\x30\x01\x12H\n\x07\x43ommand\x12\x1a.quiesce.v1.CommandRequest\x1a\x1b.quiesce.v1.CommandResponse\"\x04\xc8\xa5\x19\x04\x42<\n\nquiesce.v1B\nQueryProtoP\x01Z example.com/quiesce/v1;quiescev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16quiesce/v1/query.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x18quiesce/v1/records.proto\"d\n\rSelectRequest\x12\x10\n\x08\x64\x61tabase\x18\x01 \x01(\t\x12\x11\n\tstatement\x18\x02 \x01(\t\x12\x12\n\nparameters\x18\x03 \x01(\x0c\x12\x1a\n\x12max_response_bytes\x18\x04 \x01(\r\"/\n\x0eSelectResponse\x12\x1d\n\x04rows\x18\x01 \x03(\x0b\x32\x0f.quiesce.v1.Row\"l\n\x03Row\x12 \n\x02id\x18\x01 \x01(\x0b\x32\x14.quiesce.v1.RecordId\x12\x0f\n\x07version\x18\x02 \x01(\r\x12$\n\x04kind\x18\x03 \x01(\x0e\x32\x16.quiesce.v1.RecordKind\x12\x0c\n\x04\x62ody\x18\x04 \x01(\x0c\"f\n\x0e\x43ommandRequest\x12\x10\n\x08\x64\x61tabase\x18\x01 \x01(\t\x12\x11\n\tstatement\x18\x02 \x01(\t\x12\x12\n\nparameters\x18\x03 \x01(\x0c\x12\x1b\n\x12max_response_bytes\x18\x8c\x01 \x01(\r\"\x8a\x01\n\x0f\x43ommandResponse\x12\r\n\x05\x63ount\x18\x01 \x01(\x04\x12#\n\x07\x63reated\x18\x02 \x03(\x0b\x32\x12.quiesce.v1.Record\x12\x10\n\x07\x62\x61tches\x18\x8c\x01 \x01(\r\x12\x1e\n\x04rows\x18\x8d\x01 \x03(\x0b\x32\x0f.quiesce.v1.Row\x12\x11\n\x08warnings\x18\x9a\x03 \x03(\t2\x9d\x01\n\x05Query\x12J\n\x06Select\x12\x19.quiesce.v1.SelectRequest\x1a\x1a.quiesce.v1.SelectResponse\"\x07\x90\x02\x01\xc8\xa5\x19\x03\x30\x01\x12H\n\x07\x43ommand\x12\x1a.quiesce.v1.CommandRequest\x1a\x1b.quiesce.v1.CommandResponse\"\x04\xc8\xa5\x19\x04\x42<\n\nquiesce.v1B\nQueryProtoP\x01Z example.com/quiesce/v1;quiescev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -46,8 +46,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_ROW']._serialized_end=348
   _globals['_COMMANDREQUEST']._serialized_start=350
   _globals['_COMMANDREQUEST']._serialized_end=452
-  _globals['_COMMANDRESPONSE']._serialized_start=454
-  _globals['_COMMANDRESPONSE']._serialized_end=573
-  _globals['_QUERY']._serialized_start=576
-  _globals['_QUERY']._serialized_end=733
+  _globals['_COMMANDRESPONSE']._serialized_start=455
+  _globals['_COMMANDRESPONSE']._serialized_end=593
+  _globals['_QUERY']._serialized_start=596
+  _globals['_QUERY']._serialized_end=753
 # @@protoc_insertion_point(module_scope)

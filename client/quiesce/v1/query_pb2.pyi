@@ -146,6 +146,7 @@ class CommandResponse(_message.Message):
     CREATED_FIELD_NUMBER: _builtins.int
     BATCHES_FIELD_NUMBER: _builtins.int
     ROWS_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     count: _builtins.int
     """The number of records that were created, changed or deleted."""
     batches: _builtins.int
@@ -158,6 +159,10 @@ class CommandResponse(_message.Message):
     def rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___Row]:
         """The rows produced by RETURN or, for a script, by its last statement."""
 
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Messages for people about stored records that violate a new or tightened constraint."""
+
     def __init__(
         self,
         *,
@@ -165,10 +170,11 @@ class CommandResponse(_message.Message):
         created: _abc.Iterable[_records_pb2.Record] | None = ...,
         batches: _builtins.int = ...,
         rows: _abc.Iterable[Global___Row] | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batches", b"batches", "count", b"count", "created", b"created", "rows", b"rows"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batches", b"batches", "count", b"count", "created", b"created", "rows", b"rows", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -60,7 +60,7 @@ def measure_small_undo(plan: Plan, directory: Path) -> Findings:
             name = f"before-migration-{round_number}"
             for cluster in clusters.values():
                 cluster.coordinator.restore_points.create(name)
-                cluster.client.database(DATABASE).create_property(CLASS, "price", "LONG")
+                cluster.client.database(DATABASE).create_property(CLASS, "price", "LONG", unsafe=True)
                 cluster.change_records(CHANGED_RECORDS, random)
             for size, cluster in clusters.items():
                 wait_until_quiet()

@@ -105,6 +105,20 @@ def test_edges_can_be_created_concurrently(cluster: Cluster) -> None:
     run(cluster, "-c", "DROP DATABASE rush")
 
 
+@pytest.mark.long
+def test_new_properties_are_checked_against_stored_values(cluster: Cluster) -> None:
+    run(cluster, "-c", "CREATE DATABASE types; CREATE CLASS Item; INSERT INTO Item SET price = 19.99")
+    refused = console(cluster, "--database", "types", "-c", "CREATE PROPERTY Item.price INTEGER")
+    assert refused.returncode == 4
+    assert "does not fit 1 stored record (#6:0)" in refused.stderr
+    output = run(cluster, "--database", "types", "-c", "CREATE PROPERTY Item.price DOUBLE (MAX 5)")
+    assert "Warning: Property Item.price is violated by 1 stored record (#6:0)" in output
+    output = run(cluster, "--database", "types", "--output", "json", "-c", "ALTER PROPERTY Item.price MAX 4")
+    assert json.loads(output.splitlines()[-1])["violations"][0]["first_ids"] == ["#6:0"]
+    run(cluster, "--database", "types", "-c", "ALTER PROPERTY Item.price TYPE INTEGER UNSAFE")
+    run(cluster, "-c", "DROP DATABASE types")
+
+
 def test_a_transaction_of_the_console_is_applied_completely_or_not_at_all(cluster: Cluster) -> None:
     pair = (
         "BEGIN\nLET a = CREATE VERTEX Person SET name = 'Ada'\nLET b = CREATE VERTEX Person SET name = 'Bob'\n"

@@ -43,7 +43,7 @@ def web(node: Cluster, tmp_path: Path) -> Iterator[Web]:
 
 def test_statements_in_transactions_and_over_http(node: Cluster, web: Web) -> None:
     """One test, because the 400 MB take long to write. HTTP runs the library's code, with stricter limits."""
-    schema_changes = "CREATE PROPERTY P.text STRING; CREATE PROPERTY P.next LINK; CREATE INDEX P.next NOTUNIQUE"
+    schema_changes = "CREATE PROPERTY P.text STRING UNSAFE; CREATE PROPERTY P.next LINK; CREATE INDEX P.next NOTUNIQUE"
     assert "is consistent" in run(node, "--database", "shop", "-c", f"{schema_changes}; CHECK DATABASE")
     with node.client() as client:
         check_queries(client, web)

@@ -468,17 +468,17 @@ _HELP_TOPICS: dict[str, tuple[str, str]] = {
         "Create a class.",
     ),
     "ALTER CLASS": (
-        "ALTER CLASS name attribute value",
+        "ALTER CLASS name attribute value [UNSAFE]",
         "Change a class: SUPERCLASS +a, STRICTMODE true, CUSTOM a=b...",
     ),
     "DROP CLASS": ("DROP CLASS name [IF EXISTS] [UNSAFE]", "Delete a class and its records."),
     "CREATE PROPERTY": (
-        "CREATE PROPERTY class.name type [linked] [(MANDATORY TRUE, MIN 5, ...)]",
-        "Create a property.",
+        "CREATE PROPERTY class.name type [linked] [(MANDATORY TRUE, MIN 5, ...)] [UNSAFE]",
+        "Create a property. UNSAFE skips the check of stored values.",
     ),
     "ALTER PROPERTY": (
-        "ALTER PROPERTY class.name attribute value",
-        "Change a property: MANDATORY, MIN, REGEXP, DEFAULT...",
+        "ALTER PROPERTY class.name attribute value [UNSAFE]",
+        "Change a property: TYPE, MANDATORY, MIN, REGEXP, DEFAULT...",
     ),
     "DROP PROPERTY": (
         "DROP PROPERTY class.name [IF EXISTS] [FORCE]",

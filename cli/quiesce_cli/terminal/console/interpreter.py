@@ -511,11 +511,14 @@ def run_schema_statement(statement: SchemaStatement, session: ConsoleSession, ou
         QuiesceError: the statement failed, and the schema was not changed.
     """
     with contextlib.closing(session.client.raw.open_script_session(session.database_name)) as script:
-        changed_database = script.execute(statement).database
-    if changed_database is None:
+        result = script.execute(statement)
+    if result.database is None:
         output.print_result({"changed": False}, "Nothing to do.")
         return
-    text, details = _describe_schema_change(statement, Schema(changed_database))
+    text, details = _describe_schema_change(statement, Schema(result.database))
+    if result.violations:
+        text += "".join(f"\nWarning: {violation}" for violation in result.violations)
+        details["violations"] = result.violations
     output.print_result({"changed": True, **details}, text)
 
 

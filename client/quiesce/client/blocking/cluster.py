@@ -21,7 +21,7 @@ from quiesce.client.results import GetResult, LookupResult, Scan, WriteResult
 from quiesce.client.sql.options import StatementOptions
 from quiesce.client.watch import RawWatchEvent, WatchEvent
 from quiesce.errors import QuiesceError
-from quiesce.records import RID, CommandResult, Record, Row
+from quiesce.records import RID, CommandResult, PropertyViolation, Record, Row
 from quiesce.records.arguments import Duration, SqlParameters
 from quiesce.records.changes import WatchToken
 from quiesce.rpc.credentials import Credentials, TokenSource
@@ -638,28 +638,37 @@ class Database(base.DatabaseBase):
         linked_class: str = "",
         mandatory: bool = False,
         not_null: bool = False,
-    ) -> None:
+        unsafe: bool = False,
+    ) -> list[PropertyViolation]:
         """Declare a property of a class. Does nothing if the property already exists with the same definition.
+
+        The records of the class are read first, to check that the type does not change what their values mean.
 
         Args:
             class_name: the class.
             name: the property name.
             type: the OrientDB type name, such as "STRING", "INTEGER", "DATE", "LINK" or "EMBEDDEDLIST".
             linked_class: the class of the records that a LINK, LINKLIST, LINKSET or LINKMAP points to.
-            mandatory: records must have the field. Existing records are not checked.
+            mandatory: records must have the field.
             not_null: the field must not be null.
+            unsafe: do not read the stored records, so that none can make the call fail or be reported.
+
+        Returns:
+            The stored records that violate the new property, for example because they lack a mandatory field.
 
         Raises:
+            StoredValuesUnfit: the type would change a stored value, such as 19.99 as INTEGER.
             UnknownClass: there is no such class.
             InvalidSchemaChange: the property exists with a different definition, or the type does not exist.
             OutcomeUnknown: the response was lost. It is safe to retry the call.
 
         Example:
             >>> shop.create_property("Person", "email", "STRING", not_null=True)
+            []
         """
-        self._thread.run(
+        return self._thread.run(
             self._async_client.create_property(
-                class_name, name, type, linked_class=linked_class, mandatory=mandatory, not_null=not_null
+                class_name, name, type, linked_class=linked_class, mandatory=mandatory, not_null=not_null, unsafe=unsafe
             )
         )
 
@@ -1503,9 +1512,11 @@ class RawClient(base.RawClientBase):
             self._async_client.alter_schema(name, changes, database_id=database_id, timeout_s=timeout_s)
         )
 
-    def ensure_schema_change(self, database: str, change: SchemaChange, timeout_s: float | None) -> None:
+    def ensure_schema_change(
+        self, database: str, change: SchemaChange, timeout_s: float | None
+    ) -> databases_pb2.Database:
         """Create a class, property or index, and succeed if it already exists with the requested definition."""
-        self._thread.run(self._async_client.ensure_schema_change(database, change, timeout_s))
+        return self._thread.run(self._async_client.ensure_schema_change(database, change, timeout_s))
 
     def wait_for_index_builds(
         self,

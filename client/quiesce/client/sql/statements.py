@@ -35,10 +35,10 @@ from quiesce.errors import (
 from quiesce.indexing import KeyInterval
 from quiesce.limits import INDEX_PAGE_ENTRIES, INDEX_RANGES, MESSAGE_BYTES
 from quiesce.locks import InterruptSafeLock
-from quiesce.records import RID, RawRecord, arguments, encode_key
+from quiesce.records import RID, PropertyViolation, RawRecord, arguments, encode_key
 from quiesce.records.schema import Schema
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
-from quiesce.sql.database_access import DatabaseView, IndexPage, ScannedRecord
+from quiesce.sql.database_access import DatabaseView, IndexPage, ScannedRecord, retry_on_lost_view
 from quiesce.sql.execution import StatementResult, WriteStatement, run_command
 from quiesce.sql.known_definitions import KnownDefinitions
 from quiesce.sql.parsing.parameters import Parameters
@@ -93,6 +93,9 @@ class StatementClient(Protocol):
     ) -> Database:
         """Apply schema changes atomically."""
 
+    async def ensure_schema_change(self, database: str, change: SchemaChange, timeout_s: float | None) -> Database:
+        """Apply a change that creates something, unless that already exists with the same definition."""
+
     async def open_view(self, database: str, options: StatementOptions) -> NodeView:
         """Open a consistent view of a database."""
 
@@ -115,6 +118,21 @@ def execute_command(
         check_script(statements)
         return run_script(ClientDatabase(client, loop, database, options), statements)
     return run_command(ClientDatabase(client, loop, database, options), parse_argument(statement, values, named_values))
+
+
+async def ensure_property(client: StatementClient, database: str, change: SchemaChange) -> list[PropertyViolation]:
+    """Create a property with the checks of CREATE PROPERTY. See AsyncDatabase.create_property for details."""
+    # Deferred, because most programs never change a schema.
+    from quiesce.sql.checked_changes import apply_checked_change
+
+    thread = StatementThread()
+    access = _IdempotentDatabase(client, thread, database)
+
+    def create_property() -> list[PropertyViolation]:
+        _, violations = retry_on_lost_view(access, lambda: apply_checked_change(access, lambda _: [change]))
+        return violations
+
+    return await thread.run_statement(create_property)
 
 
 def split_parameters(parameters: arguments.SqlParameters | None) -> tuple[Sequence[Any], Mapping[str, Any]]:
@@ -395,6 +413,16 @@ class ClientDatabase:
             self._view_error = error
         self._has_written = False
         self._cluster_id = ""
+
+
+class _IdempotentDatabase(ClientDatabase):
+    """Creating a property succeeds if it exists, so that a lost response or a concurrent call does no harm."""
+
+    def alter_schema(self, changes: Sequence[SchemaChange]) -> Database:
+        [change] = changes
+        if not change.HasField("create_property"):
+            return super().alter_schema(changes)
+        return self._send_change(self._client.ensure_schema_change(self._name, change, None))
 
 
 class ClientView(DatabaseView):

@@ -2,12 +2,17 @@
 
 import re
 from collections.abc import Callable
+from types import ModuleType
+from typing import TYPE_CHECKING
 
 from quiesce.caching import cache_once
 from quiesce.errors import CoreDistributionMissing, UnfitValue
 from quiesce.limits import PATTERN_STEPS
 from quiesce.records.types import is_string
 from quiesce.unicode import format_short_repr, to_lower_case
+
+if TYPE_CHECKING:
+    from quiesce.constraints import CompiledPattern
 
 _MAX_LIKE_CHARACTERS = 4_096
 # OrientDB translates the wildcards to Java's `.` and `.*`, which do not match these characters.
@@ -112,15 +117,26 @@ class RegexMatcher:
         return self._tests[regex](text)
 
     def _compile(self, regex: str) -> Callable[[str], bool]:
-        try:
-            # This is the only import from a higher layer: the regex engine is native code, and not in the client wheel.
-            from quiesce_core.schema.patterns import build_pattern
-        except ModuleNotFoundError:
-            raise CoreDistributionMissing from None
-        result, steps = build_pattern(regex, _MAX_AUTOMATON_BYTES, self._remaining_steps)
+        result, steps = _import_engine().build_pattern(regex, _MAX_AUTOMATON_BYTES, self._remaining_steps)
         if steps > self._remaining_steps and self._tests:
             result = f"together with {len(self._tests):,} others in this query, it takes too long to compile"
         if isinstance(result, str):
             raise UnfitValue(detail=f"the regular expression {format_short_repr(regex, 200)} cannot be used: {result}")
         self._remaining_steps -= steps
-        return result.matches
+        matches: Callable[[str], bool] = result.matches
+        return matches
+
+
+def compile_property_pattern(regexp: str) -> CompiledPattern:
+    """Compile a property's regexp as the nodes do. Raises CoreDistributionMissing, or ValueError if it is invalid."""
+    pattern: CompiledPattern = _import_engine().compile_pattern(regexp)
+    return pattern
+
+
+def _import_engine() -> ModuleType:
+    try:
+        # This is the only import from a higher layer: the regex engine is native code, and not in the client wheel.
+        import quiesce_core.schema.patterns as engine
+    except ModuleNotFoundError:
+        raise CoreDistributionMissing from None
+    return engine

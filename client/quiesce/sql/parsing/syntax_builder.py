@@ -411,10 +411,10 @@ class SyntaxBuilder:
     linked = _make_value_clause_rule("linked")
     attributes = _make_list_clause_rule("attributes")
     create_class = _make_statement_rule(CreateClass)
-    alter_class = AlterClass
+    alter_class = _make_statement_rule(AlterClass)
     drop_class = _make_statement_rule(DropClass)
     create_property = _make_statement_rule(CreateProperty)
-    alter_property = AlterProperty
+    alter_property = _make_statement_rule(AlterProperty)
     drop_property = _make_statement_rule(DropProperty)
     alter_cluster = AlterCluster
     drop_cluster = _make_statement_rule(DropCluster)

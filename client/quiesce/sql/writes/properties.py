@@ -89,7 +89,14 @@ class PropertyConverter:
     `keeps_scalar` takes a type name and a scalar value, and returns True to leave that value unconverted.
     """
 
-    def __init__(self, context: EvaluationContext, keeps_scalar: Callable[[str, Any], bool] | None = None) -> None:
+    def __init__(
+        self,
+        context: EvaluationContext,
+        keeps_scalar: Callable[[str, Any], bool] | None = None,
+        *,
+        adds_defaults: bool = True,
+    ) -> None:
+        self._adds_defaults = adds_defaults
         self._keeps_scalar = keeps_scalar
         self._context = context
         self._schema = context.schema
@@ -183,7 +190,7 @@ class PropertyConverter:
         document = Document() if class_name is None else Document({"@class": class_name})
         errors: dict[str, QuiesceError] = {}
         for declared in self._schema.get_properties(class_name or "").values():
-            if declared.HasField("default_value"):
+            if self._adds_defaults and declared.HasField("default_value"):
                 try:
                     document[declared.name] = self.compute_default(declared)
                 except QuiesceError as error:

@@ -19,8 +19,11 @@ from quiesce.sql.rows import ComputedRow, RecordRow, SqlRow
 from quiesce.v1.query_pb2 import CommandRequest, SelectRequest
 from quiesce_cli.web.capacity import WebCapacity
 from quiesce_cli.web.query import QueryService, row_to_message
+from quiesce_cli.web.server import WebServer
 from quiesce_cli.web.sessions import WebSessions
 from quiesce_core.server.certificates import create_authority
+from tests.support.cluster.database import NAME, SqlDatabase
+from tests.support.tools.asgi import LOGGED_IN, send_request
 
 
 def test_record_row_has_its_id_and_stored_body() -> None:
@@ -108,6 +111,28 @@ async def test_parameters_are_a_list_or_an_object_with_types(
     request = SelectRequest(database="d", statement=statement, parameters=parameters)
     batches = service.Select(request, cast("Any", FakeServicerContext()))
     assert [row.body async for batch in batches for row in batch.rows] == [body]
+
+
+def test_grpc_and_http_check_new_properties_and_warn_of_violators() -> None:
+    database = SqlDatabase()
+    database.run("CREATE CLASS Item", "INSERT INTO Item SET price = 19.99")
+
+    async def change_schema() -> None:
+        async with database.cluster.connect() as client:
+            server = WebServer(client, "", "localhost:2480")
+            path = f"/command/{NAME}/sql"
+            refused = await send_request(server, "POST", path, LOGGED_IN, b"CREATE PROPERTY Item.price INTEGER")
+            assert "does not fit 1 stored record (#6:0)" in refused.error
+            created = await send_request(server, "POST", path, LOGGED_IN, b"CREATE PROPERTY Item.price DOUBLE (MAX 5)")
+            assert "19.99 is above the maximum of 5" in created.json["warnings"][0]
+
+            service = QueryService(WebSessions(), WebCapacity(""), "", client)
+            request = CommandRequest(database=NAME, statement="ALTER PROPERTY Item.price MAX 4")
+            response = await service.Command(request, cast("Any", FakeServicerContext()))
+            assert "19.99 is above the maximum of 4" in response.warnings[0]
+
+    # Virtual time would jump to the timeout while the statement runs in its thread.
+    asyncio.run(change_schema())
 
 
 def test_new_record_of_a_discarded_transaction_has_no_id() -> None:

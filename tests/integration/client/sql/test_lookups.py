@@ -160,7 +160,11 @@ async def test_cached_plan_gives_the_rows_of_the_general_executor_for_any_value(
         ["DROP INDEX Item.name", "CREATE INDEX Item.name ON Item (shelf) NOTUNIQUE"],
         ["DROP INDEX Item.name", "ALTER PROPERTY Item.name COLLATE default", "CREATE INDEX Item.name NOTUNIQUE"],
         ["DROP INDEX Item.id", "UPDATE Item SET id = 3 WHERE id = 4", "CREATE INDEX Item.id NOTUNIQUE"],
-        ["DROP PROPERTY Item.id FORCE", "UPDATE Item SET id = 'no' WHERE id = 3", "CREATE PROPERTY Item.id STRING"],
+        [
+            "DROP PROPERTY Item.id FORCE",
+            "UPDATE Item SET id = 'no' WHERE id = 3",
+            "CREATE PROPERTY Item.id STRING UNSAFE",
+        ],
         ["CREATE CLASS Tool EXTENDS Item", "INSERT INTO Tool SET id = 100, name = 'name3'"],
         ["DROP CLASS Part"],
         ["DROP CLASS Part", "DROP CLASS Item", *SCHEMA, "INSERT INTO Item SET id = 3, name = 'NAME3'"],
