@@ -109,8 +109,8 @@ def test_edges_can_be_created_concurrently(cluster: Cluster) -> None:
 def test_new_properties_are_checked_against_stored_values(cluster: Cluster) -> None:
     run(cluster, "-c", "CREATE DATABASE types; CREATE CLASS Item; INSERT INTO Item SET price = 19.99")
     refused = console(cluster, "--database", "types", "-c", "CREATE PROPERTY Item.price INTEGER")
-    assert refused.returncode == 4
-    assert "does not fit 1 stored record (#6:0)" in refused.stderr
+    assert refused.code == 4
+    assert "does not fit 1 stored record (#6:0)" in refused.error
     output = run(cluster, "--database", "types", "-c", "CREATE PROPERTY Item.price DOUBLE (MAX 5)")
     assert "Warning: Property Item.price is violated by 1 stored record (#6:0)" in output
     output = run(cluster, "--database", "types", "--output", "json", "-c", "ALTER PROPERTY Item.price MAX 4")
