@@ -15,7 +15,7 @@ from quiesce.records import PropertyViolation
 from quiesce.records.expectations import copy_without_properties
 from quiesce.records.schema import Schema
 from quiesce.sql.database_access import UNCERTAIN_SCHEMA_CHANGE, DatabaseAccess, retry_on_lost_view
-from quiesce.sql.value_checks import Findings, ValueChecks
+from quiesce.sql.value_checks import ValueChecks, ValueFindings
 from quiesce.v1.databases_pb2 import AlterClass, AlterProperty, Database, DropProperty, PropertyDefinition, SchemaChange
 
 _UNFINISHED_CHECK = (
@@ -63,7 +63,7 @@ def apply_checked_change(
     if not checks.has_records:
         return definition, []
 
-    def scan_again() -> Findings:
+    def scan_again() -> ValueFindings:
         with database.open_view() as later_view:
             return checks.scan(later_view, with_constraints=True)
 
@@ -82,7 +82,7 @@ def apply_checked_change(
     return definition, findings.violations
 
 
-def _refuse_unfit_values(findings: Findings) -> None:
+def _refuse_unfit_values(findings: ValueFindings) -> None:
     if findings.unfit:
         unfit = findings.unfit[0]
         raise StoredValuesUnfit(

@@ -36,7 +36,7 @@ _UNDECLARED = PropertyDefinition(type="ANY")
 _decode_exact_json = msgspec.json.Decoder(float_hook=Decimal).decode
 
 
-class Findings(NamedTuple):
+class ValueFindings(NamedTuple):
     """The result of a scan, with one entry for each property."""
 
     # The records whose value would change its meaning.
@@ -141,7 +141,7 @@ class ValueChecks:
                     field = _Field(subclass.name, declared, f"{owner.name}.{declared.name}", embeds_new_type=True)
                     self._add_fields(list(filter(self._is_filled, subclass.cluster_ids)), [field])
 
-    def scan(self, view: DatabaseView, *, with_constraints: bool) -> Findings:
+    def scan(self, view: DatabaseView, *, with_constraints: bool) -> ValueFindings:
         """Read the affected records, and check their types. Nothing is read if there is nothing to check."""
         unfit = _Tally()
         violations = _Tally()
@@ -156,7 +156,7 @@ class ValueChecks:
                     tests.append((violations, field.label, partial(self._find_violation, constraint)))
             if tests and view.schema.count_records([cluster_id]):
                 _test_records(view, cluster_id, tests)
-        return Findings(list(unfit.values()), [*violations.values(), *unchecked.values()])
+        return ValueFindings(list(unfit.values()), [*violations.values(), *unchecked.values()])
 
     def _build_type_test(self, field: _Field) -> _Test:
         name = field.declared.name
