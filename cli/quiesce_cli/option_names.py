@@ -28,6 +28,7 @@ OPTIONS_BY_ARGUMENT = {
     "exclude_revocations": "--without-revocations",
     "exclude_users": "--without-users",
     "fail_if_busy": "--fail-if-busy",
+    "finish": "--finish",
     "force": "--force",
     "keep_last": "--keep-last",
     "merge": "--merge",

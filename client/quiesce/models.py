@@ -2495,6 +2495,8 @@ class UndoSelection(Model[recovery_job_pb2.UndoSelection], message=recovery_job_
         until_fallback: ``datetime | None``. Like `since_fallback`, for `until_name`.
         period: ``StatementPeriod | None``. To undo exactly the statements that a dry run has shown, repeat its request
             with its `resolved.period`.
+        finish: ``bool``. Instead of all other fields: the statements of the unfinished undo in
+            `RecoverRequest.database`. Its conflict rule applies, unless the request has one.
         resolved: ``ResolvedUndo | None``. The selected statements. The coordinator sets this field once per job.
             Ignored in requests.
     """
@@ -2508,6 +2510,7 @@ class UndoSelection(Model[recovery_job_pb2.UndoSelection], message=recovery_job_
     since_fallback: datetime | None
     until_fallback: datetime | None
     period: StatementPeriod | None
+    finish: bool
     resolved: ResolvedUndo | None
 
 

@@ -338,7 +338,8 @@ class RunningCoordinator:
         backups_pb2_grpc.add_BackupsServicer_to_server(backups, server)
         restore_points_pb2_grpc.add_RestorePointsServicer_to_server(restore_points, server)
         drills_pb2_grpc.add_DrillsServicer_to_server(DrillsService(jobs, self._scheduler), server)
-        recoveries_pb2_grpc.add_RecoveriesServicer_to_server(RecoveriesService(jobs, self._recoveries), server)
+        recoveries = RecoveriesService(context.client, jobs, self._recoveries)
+        recoveries_pb2_grpc.add_RecoveriesServicer_to_server(recoveries, server)
         policies_pb2_grpc.add_PoliciesServicer_to_server(policies, server)
         retention_pb2_grpc.add_RetentionServicer_to_server(
             RetentionService(pruner=self._pruner, policies=context.policies), server

@@ -158,6 +158,17 @@ class EarlierUndoUnfinished(NotApplied, status=Status.FAILED_PRECONDITION):
     )
 
 
+class NoUnfinishedUndo(NotApplied, status=Status.NOT_FOUND):
+    template = "Database `{database}` has no unfinished undo. Nothing was changed."
+
+
+class UndoRunning(NotApplied, status=Status.FAILED_PRECONDITION):
+    template = (
+        "Undo {job_id} is still running in database `{database}`. Nothing was changed. Wait for it, or first cancel it "
+        "with `quiesce jobs cancel {job_id}`."
+    )
+
+
 class ChangesSinceNotArchived(NotApplied, status=Status.FAILED_PRECONDITION):
     """An undo needs every change after the restore point or snapshot, and the archive does not contain them all."""
 
@@ -294,7 +305,7 @@ class RecoveryUnfinished(QuiesceError, status=Status.ABORTED, exit_code=ExitCode
 
     template = (
         "Recovery {job_id} did not finish: {detail}. It may have written some or all of its records. To finish the "
-        "recovery, run it again with the same snapshot. To finish an undo, select the same statements again. Until "
-        "then, an undo of schema changes can leave constraints and indexes missing. You can look up the "
+        "recovery, run it again with the same snapshot. To finish an undo, select the same statements again. If "
+        "it has changed the schema, `quiesce status` shows how to finish or abandon it. You can look up the "
         "request with `quiesce jobs show {job_id}`."
     )

@@ -151,6 +151,7 @@ class Query:
 
 class Recoveries:
     Run = RpcMethod("quiesce.v1.Recoveries.Run", recovery_job_pb2.RecoverRequest, jobs_pb2.JobProgress)
+    AbandonUndo = RpcMethod("quiesce.v1.Recoveries.AbandonUndo", recoveries_pb2.AbandonUndoRequest, recoveries_pb2.AbandonUndoResponse)
     Upload = RpcMethod("quiesce.v1.Recoveries.Upload", recoveries_pb2.UploadRequest, recoveries_pb2.UploadResponse)
 
 

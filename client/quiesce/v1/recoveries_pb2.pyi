@@ -3,8 +3,10 @@
 isort:skip_file
 """
 
+from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -15,6 +17,67 @@ else:
     from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
 DESCRIPTOR: _descriptor.FileDescriptor
+
+@_typing.final
+class AbandonUndoRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DATABASE_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    database: _builtins.str
+    dry_run: _builtins.bool
+    """Only report what would remain."""
+    def __init__(
+        self,
+        *,
+        database: _builtins.str = ...,
+        dry_run: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "dry_run", b"dry_run"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AbandonUndoRequest: _TypeAlias = AbandonUndoRequest  # noqa: Y015
+
+@_typing.final
+class AbandonUndoResponse(_message.Message):
+    """The state in which an abandoned undo leaves its database. Its records may also be only partly reverted."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    JOB_ID_FIELD_NUMBER: _builtins.int
+    REOPENED_CLASSES_FIELD_NUMBER: _builtins.int
+    REMAINING_CHANGES_FIELD_NUMBER: _builtins.int
+    REMAINING_CHANGE_COUNT_FIELD_NUMBER: _builtins.int
+    job_id: _builtins.str
+    """The undo's latest job."""
+    remaining_change_count: _builtins.int
+    """The total number of these changes."""
+    @_builtins.property
+    def reopened_classes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The classes that were closed to writes."""
+
+    @_builtins.property
+    def remaining_changes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The first schema changes that the undo has not made, such as `restore index Item.code`."""
+
+    def __init__(
+        self,
+        *,
+        job_id: _builtins.str = ...,
+        reopened_classes: _abc.Iterable[_builtins.str] | None = ...,
+        remaining_changes: _abc.Iterable[_builtins.str] | None = ...,
+        remaining_change_count: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["job_id", b"job_id", "remaining_change_count", b"remaining_change_count", "remaining_changes", b"remaining_changes", "reopened_classes", b"reopened_classes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AbandonUndoResponse: _TypeAlias = AbandonUndoResponse  # noqa: Y015
 
 @_typing.final
 class UploadRequest(_message.Message):

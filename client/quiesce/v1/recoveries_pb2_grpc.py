@@ -43,6 +43,11 @@ class RecoveriesStub(object):
                 request_serializer=quiesce_dot_v1_dot_recovery__job__pb2.RecoverRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_jobs__pb2.JobProgress.FromString,
                 _registered_method=True)
+        self.AbandonUndo = channel.unary_unary(
+                '/quiesce.v1.Recoveries/AbandonUndo',
+                request_serializer=quiesce_dot_v1_dot_recoveries__pb2.AbandonUndoRequest.SerializeToString,
+                response_deserializer=quiesce_dot_v1_dot_recoveries__pb2.AbandonUndoResponse.FromString,
+                _registered_method=True)
         self.Upload = channel.stream_stream(
                 '/quiesce.v1.Recoveries/Upload',
                 request_serializer=quiesce_dot_v1_dot_recoveries__pb2.UploadRequest.SerializeToString,
@@ -69,6 +74,14 @@ class RecoveriesServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def AbandonUndo(self, request, context):
+        """Gives up an undo of schema changes that has stopped halfway. The classes that it has closed accept writes again,
+        and the records and the schema stay as they are. Fails with UNDO_RUNNING while an undo job runs in the database.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Upload(self, request_iterator, context):
         """Uploads a snapshot file for use in Run. The header, data and flow control work as in OrientDbFiles.Import. After
         the caller closes its side of the stream, the last response contains the `upload_id`.
@@ -90,6 +103,11 @@ def add_RecoveriesServicer_to_server(servicer, server):
                     servicer.Run,
                     request_deserializer=quiesce_dot_v1_dot_recovery__job__pb2.RecoverRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_jobs__pb2.JobProgress.SerializeToString,
+            ),
+            'AbandonUndo': grpc.unary_unary_rpc_method_handler(
+                    servicer.AbandonUndo,
+                    request_deserializer=quiesce_dot_v1_dot_recoveries__pb2.AbandonUndoRequest.FromString,
+                    response_serializer=quiesce_dot_v1_dot_recoveries__pb2.AbandonUndoResponse.SerializeToString,
             ),
             'Upload': grpc.stream_stream_rpc_method_handler(
                     servicer.Upload,
@@ -126,6 +144,33 @@ class Recoveries(object):
             '/quiesce.v1.Recoveries/Run',
             quiesce_dot_v1_dot_recovery__job__pb2.RecoverRequest.SerializeToString,
             quiesce_dot_v1_dot_jobs__pb2.JobProgress.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AbandonUndo(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quiesce.v1.Recoveries/AbandonUndo',
+            quiesce_dot_v1_dot_recoveries__pb2.AbandonUndoRequest.SerializeToString,
+            quiesce_dot_v1_dot_recoveries__pb2.AbandonUndoResponse.FromString,
             options,
             channel_credentials,
             insecure,

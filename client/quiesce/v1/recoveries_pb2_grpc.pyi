@@ -47,6 +47,10 @@ class RecoveriesStub:
     The caller needs RIGHT_RESTORE on both the source and the target database. Using `where` also requires
     RIGHT_READ.
     """
+    AbandonUndo: _grpc.UnaryUnaryMultiCallable[_recoveries_pb2.AbandonUndoRequest, _recoveries_pb2.AbandonUndoResponse]
+    """Gives up an undo of schema changes that has stopped halfway. The classes that it has closed accept writes again,
+    and the records and the schema stay as they are. Fails with UNDO_RUNNING while an undo job runs in the database.
+    """
     Upload: _grpc.StreamStreamMultiCallable[_recoveries_pb2.UploadRequest, _recoveries_pb2.UploadResponse]
     """Uploads a snapshot file for use in Run. The header, data and flow control work as in OrientDbFiles.Import. After
     the caller closes its side of the stream, the last response contains the `upload_id`.
@@ -74,6 +78,10 @@ class RecoveriesAsyncStub(RecoveriesStub):
 
     The caller needs RIGHT_RESTORE on both the source and the target database. Using `where` also requires
     RIGHT_READ.
+    """
+    AbandonUndo: _aio.UnaryUnaryMultiCallable[_recoveries_pb2.AbandonUndoRequest, _recoveries_pb2.AbandonUndoResponse]  # type: ignore[assignment]
+    """Gives up an undo of schema changes that has stopped halfway. The classes that it has closed accept writes again,
+    and the records and the schema stay as they are. Fails with UNDO_RUNNING while an undo job runs in the database.
     """
     Upload: _aio.StreamStreamMultiCallable[_recoveries_pb2.UploadRequest, _recoveries_pb2.UploadResponse]  # type: ignore[assignment]
     """Uploads a snapshot file for use in Run. The header, data and flow control work as in OrientDbFiles.Import. After
@@ -105,6 +113,16 @@ class RecoveriesServicer(metaclass=_abc_1.ABCMeta):
 
         The caller needs RIGHT_RESTORE on both the source and the target database. Using `where` also requires
         RIGHT_READ.
+        """
+
+    @_abc_1.abstractmethod
+    def AbandonUndo(
+        self,
+        request: _recoveries_pb2.AbandonUndoRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_recoveries_pb2.AbandonUndoResponse, _abc.Awaitable[_recoveries_pb2.AbandonUndoResponse]]:
+        """Gives up an undo of schema changes that has stopped halfway. The classes that it has closed accept writes again,
+        and the records and the schema stay as they are. Fails with UNDO_RUNNING while an undo job runs in the database.
         """
 
     @_abc_1.abstractmethod

@@ -276,6 +276,7 @@ class UndoSelection(_message.Message):
     SINCE_FALLBACK_MS_FIELD_NUMBER: _builtins.int
     UNTIL_FALLBACK_MS_FIELD_NUMBER: _builtins.int
     PERIOD_FIELD_NUMBER: _builtins.int
+    FINISH_FIELD_NUMBER: _builtins.int
     RESOLVED_FIELD_NUMBER: _builtins.int
     user: _builtins.str
     """Only the statements of this user."""
@@ -295,6 +296,10 @@ class UndoSelection(_message.Message):
     """With `since_name`: a time in Unix milliseconds, which applies if nothing has ever had that name."""
     until_fallback_ms: _builtins.int
     """Like `since_fallback_ms`, for `until_name`."""
+    finish: _builtins.bool
+    """Instead of all other fields: the statements of the unfinished undo in `RecoverRequest.database`. Its conflict rule
+    applies, unless the request has one.
+    """
     @_builtins.property
     def statement_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """At most 10,000, in any order."""
@@ -319,11 +324,12 @@ class UndoSelection(_message.Message):
         since_fallback_ms: _builtins.int = ...,
         until_fallback_ms: _builtins.int = ...,
         period: _changes_pb2.StatementPeriod | None = ...,
+        finish: _builtins.bool = ...,
         resolved: Global___ResolvedUndo | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_user", b"_user", "period", b"period", "resolved", b"resolved", "user", b"user"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_user", b"_user", "period", b"period", "resolved", b"resolved", "since_fallback_ms", b"since_fallback_ms", "since_ms", b"since_ms", "since_name", b"since_name", "statement_ids", b"statement_ids", "until_fallback_ms", b"until_fallback_ms", "until_ms", b"until_ms", "until_name", b"until_name", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_user", b"_user", "finish", b"finish", "period", b"period", "resolved", b"resolved", "since_fallback_ms", b"since_fallback_ms", "since_ms", b"since_ms", "since_name", b"since_name", "statement_ids", b"statement_ids", "until_fallback_ms", b"until_fallback_ms", "until_ms", b"until_ms", "until_name", b"until_name", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__user: _TypeAlias = _typing.Literal["user"]  # noqa: Y015
     _WhichOneofArgType__user: _TypeAlias = _typing.Literal["_user", b"_user"]  # noqa: Y015

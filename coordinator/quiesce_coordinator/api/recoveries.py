@@ -22,14 +22,15 @@ from quiesce.v1 import recoveries_pb2, recoveries_pb2_grpc
 from quiesce.v1.access_pb2 import RIGHT_READ, RIGHT_SECURITY, RIGHT_WRITE
 from quiesce.v1.audit_pb2 import AUDIT_CHAIN_CALLS, AuditEntry
 from quiesce.v1.jobs_pb2 import Job, JobProgress
-from quiesce.v1.recoveries_pb2 import UploadRequest, UploadResponse
-from quiesce.v1.recovery_job_pb2 import ON_CONFLICT_UNSPECIFIED, OnConflict, RecoverRequest
+from quiesce.v1.recoveries_pb2 import AbandonUndoRequest, AbandonUndoResponse, UploadRequest, UploadResponse
+from quiesce.v1.recovery_job_pb2 import ON_CONFLICT_UNSPECIFIED, OnConflict, RecoverRequest, UndoSelection
 from quiesce_coordinator.api.job_streams import ProgressMessages
 from quiesce_coordinator.api.jobs import get_caller_name, redact_job, stream_job
 from quiesce_coordinator.api.streams import FileCall
 from quiesce_coordinator.jobs.manager import JobManager
 from quiesce_coordinator.jobs.progress import ProgressEstimator, count_recovered_records, get_current_step
 from quiesce_coordinator.jobs.recovery.recovery_handler import RecoveryHandler, build_recovery_job
+from quiesce_coordinator.jobs.recovery.unfinished import abandon_undo
 from quiesce_coordinator.jobs.results import build_job_error
 from quiesce_core.recovery.hidden import get_target_database, is_whole_database
 from quiesce_core.recovery.periods import check_period, check_undo_scope
@@ -37,6 +38,7 @@ from quiesce_core.schema.changes import check_database_name
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import has_right, require_right
 from quiesce_core.server.calls import Context
+from quiesce_core.server.daemon_client import DaemonClient
 
 RECOVERIES_SERVICE = recoveries_pb2.DESCRIPTOR.services_by_name["Recoveries"].full_name
 _FIELDS_NOT_ALLOWED_IN_UNDO = frozenset(
@@ -47,7 +49,8 @@ _FIELDS_NOT_ALLOWED_IN_UNDO = frozenset(
 class RecoveriesService(recoveries_pb2_grpc.RecoveriesServicer):
     """Implements `Recoveries` of recoveries.proto."""
 
-    def __init__(self, jobs: JobManager, handler: RecoveryHandler) -> None:
+    def __init__(self, client: DaemonClient, jobs: JobManager, handler: RecoveryHandler) -> None:
+        self._client = client
         self._jobs = jobs
         self._handler = handler
         self._processes = handler.processes
@@ -66,6 +69,11 @@ class RecoveriesService(recoveries_pb2_grpc.RecoveriesServicer):
         async with contextlib.aclosing(events):
             async for event in events:
                 yield event
+
+    async def AbandonUndo(self, request: AbandonUndoRequest, context: Context) -> AbandonUndoResponse:
+        """Give up an undo that has stopped halfway."""
+        check_database_name(request.database)
+        return await abandon_undo(self._client, request.database, dry_run=request.dry_run)
 
     async def Upload(self, request_iterator: object, context: Context) -> None:  # type: ignore[override]
         """Receive a snapshot file, and keep the call open until a job claims the file. An unclaimed file is deleted."""
@@ -186,11 +194,14 @@ def _validate_request(request: RecoverRequest) -> None:
 
 
 def _validate_undo(request: RecoverRequest) -> None:
-    """Check that an undo selects its statements either by id or by a period. Raises InvalidRequest."""
+    """Check that an undo selects its statements by id, by a period, or with `finish`. Raises InvalidRequest."""
     undo = request.undo
     has_one_selector = bool(undo.statement_ids) != bool(undo.since_ms or undo.since_name)
     has_end = undo.until_ms or undo.until_name
-    if not has_one_selector or (undo.statement_ids and (has_end or undo.HasField("period"))):
+    if undo.finish:
+        if undo != UndoSelection(finish=True) or not request.database:
+            raise InvalidRequest(detail="`finish=True` requires `database=`, and cannot be combined with a selection")
+    elif not has_one_selector or (undo.statement_ids and (has_end or undo.HasField("period"))):
         raise InvalidRequest(detail="an undo needs either statement ids, or `since=` with an optional `until=`")
     check_undo_scope(request)
     check_period(undo)

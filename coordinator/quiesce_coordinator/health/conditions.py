@@ -176,6 +176,9 @@ class ConditionKind(StrEnum):
     # pinned, and unpinning it accepts the loss. Severity: error. Subject: policy/database. See
     # docs/guide/retention.md#a-sudden-loss-of-records.
     RECORDS_LOST = "records-lost", Topic.BACKUPS
+    # An undo of schema changes has stopped halfway. Constraints or indexes may be missing, and classes may be closed to
+    # writes, until you finish or abandon it. Severity: error. Subject: database. See docs/guide/recover.md.
+    UNDO_UNFINISHED = "undo-unfinished", Topic.BACKUPS
     # A standby is more than five minutes behind. Severity: error. Subject: on the primary, the standby's cluster id.
     # See docs/guide/standby.md.
     STANDBY_BEHIND = "standby-behind", Topic.BACKUPS

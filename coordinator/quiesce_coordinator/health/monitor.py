@@ -43,6 +43,7 @@ from quiesce_coordinator.health.state import (
     fetch_node_state,
 )
 from quiesce_coordinator.jobs.backup.history import find_diverged_nodes
+from quiesce_coordinator.jobs.recovery.unfinished import clear_markers_of_running_undos
 from quiesce_coordinator.repositories.threads import BackgroundThreads
 from quiesce_coordinator.scheduling.policies import find_continuous_policy, list_copy_routes
 from quiesce_coordinator.upkeep.archive_state import ArchiveStateStore
@@ -214,10 +215,12 @@ class HealthMonitor(ConditionsServicer):
 
     async def _read_databases(self) -> Sequence[Database]:
         try:
-            return await self._client.raw.list_databases()
+            databases = await self._client.raw.list_databases()
         except ClusterReplaced:
             # A replaced cluster needs no further backups, and the `cluster-demoted` condition already reports it.
             return ()
+        await clear_markers_of_running_undos(self._client, databases)
+        return databases
 
     async def _read_state(self) -> HealthState:
         """Query the nodes and run the readers concurrently, and return the updated health state.

@@ -22,7 +22,7 @@ def restrict_conditions(conditions: Sequence[Condition], specs: Iterable[PolicyS
     for condition in conditions:
         kind = condition.kind
         parts = condition.subject.split("/")
-        if kind in (ConditionKind.DATABASE_WITHOUT_POLICY, ConditionKind.RECORDS_LOST):
+        if kind in (ConditionKind.DATABASE_WITHOUT_POLICY, ConditionKind.RECORDS_LOST, ConditionKind.UNDO_UNFINISHED):
             is_visible = parts[-1] in own_names
         elif kind == ConditionKind.STANDBY_STOPPED and len(parts) > 1:
             is_visible = parts[0] in own_names

@@ -47,6 +47,7 @@ from quiesce_coordinator.health.store_rules import (
     has_tie,
     list_diverged_nodes,
 )
+from quiesce_coordinator.health.undo_rules import check_undos
 from quiesce_coordinator.health.upkeep_rules import check_upkeep
 from quiesce_coordinator.health.window_rules import (
     check_inventories,
@@ -1117,6 +1118,7 @@ _RULES = (
     _check_repositories,
     check_inventories,
     check_record_losses,
+    check_undos,
     _check_certificates,
     _check_sas_tokens,
     _check_clocks,

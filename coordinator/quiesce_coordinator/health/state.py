@@ -115,6 +115,7 @@ class HealthState:
     unreadable_policies: Mapping[str, str] = field(default_factory=dict)
     # The address of a repository whose archive contains changes that are missing from the cluster, if any.
     diverged_archive: str = ""
+    # They contain `unfinished_undo` only if its job has stopped.
     databases: Sequence[Database] = ()
     repositories: Sequence[RepositoryStatus] = ()
     # The free space and the latest check results, by repository name.

@@ -16,7 +16,6 @@ docs/decisions/0199.
 
 import asyncio
 import contextlib
-import copy
 from collections.abc import AsyncGenerator, Collection, Iterable, Sequence
 from itertools import chain
 from operator import attrgetter
@@ -55,7 +54,7 @@ from quiesce.v1.recovery_job_pb2 import (
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.planning import PartTask, PlanRules, WritePlan, list_ids_to_read, plan_write
-from quiesce_core.recovery.schema.marker import UndoRun
+from quiesce_core.recovery.schema.marker import UndoRun, remove_counters
 from quiesce_core.recovery.vertices import MutableVertex, build_link_merge
 from quiesce_core.recovery.worksheet import Worksheet, batch_items, measure_task_bytes
 from quiesce_core.schema.compiled_schema import CompiledSchema
@@ -134,7 +133,7 @@ class LiveDatabase:
             marker = self.undo.build_marker(self.schema.definition, definition, final, closed_clusters)
         request = ReplaceDefinitionRequest(
             database=self.schema.name,
-            expected_definition=_remove_counters(self.schema.definition),
+            expected_definition=remove_counters(self.schema.definition),
             definition=definition,
             unfinished_undo=marker,
             statement_id=self.statement_id,
@@ -493,15 +492,6 @@ class PartWriter:
             async for records in answers:
                 for record in records.values():
                     yield record
-
-
-def _remove_counters(definition: Database) -> Database:
-    """Return a definition as the nodes store it. They add the counters only to their responses."""
-    stored = copy.deepcopy(definition)
-    for cluster in stored.clusters:
-        cluster.ClearField("records")
-        cluster.ClearField("next_position")
-    return stored
 
 
 def _check_attempts_left(error: QuiesceError, failures: int, max_attempts: int, *, atomic: bool) -> None:

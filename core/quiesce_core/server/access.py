@@ -80,6 +80,7 @@ from quiesce.v1.drill_job_pb2 import Assertion
 from quiesce.v1.drills_pb2 import RunDrillRequest
 from quiesce.v1.policies_pb2 import ApplyPoliciesRequest, CreatePolicyRequest, UpdatePolicyRequest
 from quiesce.v1.records_pb2 import CombineRequest
+from quiesce.v1.recoveries_pb2 import AbandonUndoRequest
 from quiesce.v1.recovery_job_pb2 import RecoverRequest
 from quiesce.v1.snapshots_pb2 import RestoreSnapshotRequest
 from quiesce.v1.users_pb2 import DatabaseGrant, User
@@ -233,7 +234,8 @@ class Caller:
             self.require_right(RIGHT_WRITE)
 
         # For data access, check every field that can hold a database name.
-        if isinstance(request, RecoverRequest) or required_right in (RIGHT_READ, RIGHT_WRITE, RIGHT_SCHEMA):
+        is_recovery = isinstance(request, RecoverRequest | AbandonUndoRequest)
+        if is_recovery or required_right in (RIGHT_READ, RIGHT_WRITE, RIGHT_SCHEMA):
             self._authorize_names(request, required_right)
 
     def _authorize_names(self, request: Message, required_right: Right.ValueType) -> None:

@@ -52,9 +52,9 @@ from quiesce_core.schema.write_budget import WriteBudget, price_repeated_outcome
 from quiesce_node import levels
 from quiesce_node.state import audit, change_log, databases, divergence, leases, membership, recovery, roles, standby
 from quiesce_node.state.sessions import SESSION_NUMBER_BITS, check_same_request, encode_canonical
-from quiesce_node.state.undo_marker import find_closed_clusters
 from quiesce_node.state.working import WorkingState, WriteSet
 from quiesce_node.state.writes.applier import apply_write_request
+from quiesce_node.state.writes.closed_classes import find_closed_clusters
 from quiesce_node.store.engine import INDEXES
 
 # Error fields are truncated, because requests can contain arbitrarily long names and sessions store the outcomes.

@@ -59,9 +59,9 @@ from quiesce_core.schema.security import check_security_unchanged
 from quiesce_core.schema.write_budget import WriteBudget, price_definition
 from quiesce_node.levels import binds_grants
 from quiesce_node.state.change_log import check_dictionary_keys
-from quiesce_node.state.undo_marker import check_closed_classes, set_marker
 from quiesce_node.state.used_ids import remember_used_ids
 from quiesce_node.state.working import WorkingState
+from quiesce_node.state.writes.closed_classes import check_closed_classes, set_marker
 from quiesce_node.store import index_entries, keys
 from quiesce_node.store.engine import INDEXES, META, PAGES, RECORDS
 from quiesce_node.store.index_entries import IndexClusters, IndexMigration

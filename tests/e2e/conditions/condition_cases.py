@@ -31,6 +31,7 @@ from quiesce.text import DAY_MS, clock_ms
 from quiesce.v1.records_pb2 import OpenViewRequest, ScanRequest
 from quiesce.v1.records_pb2_grpc import RecordsStub
 from quiesce_coordinator.health.conditions import Condition, ConditionKind
+from quiesce_core.base import failpoints
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.key_files import read_key_file
 from quiesce_core.repository.storage import storage
@@ -753,6 +754,32 @@ def unmount_copy_target(site: Production) -> Case:
 def create_continuous_policy(site: Production, *options: str) -> None:
     create_extra_policy(site, "--continuous", "1d", "--drill-every", "7d", *options)
     wait_for_site_archive(site)
+
+
+@provokes(ConditionKind.UNDO_UNFINISHED, "people", runs_last=True)
+def kill_undo_of_migration(site: Production) -> Case:
+    def restart_coordinators(failpoint: str) -> None:
+        for host in site.hosts.values():
+            if coordinator := host.daemons.get("coordinator"):
+                coordinator.stop()
+                host.environment[failpoints.ENVIRONMENT] = failpoint
+                site.start(coordinator)
+                del host.environment[failpoints.ENVIRONMENT]
+        site.wait_for_coordinator()
+
+    restart_coordinators("recovery.part.write.before")
+    create_continuous_policy(site, "--repository", LOCAL)
+    console = ("console", "--database", "people", "-c")
+    site.run(*console, "CREATE CLASS Draft; INSERT INTO Draft SET n = 1")
+    site.run("restore-points", "create", "before-drop")
+    site.run(*console, "DROP CLASS Draft")
+    assert site.try_run("undo", "--since", "before-drop", "--database", "people", "--yes").code
+    restart_coordinators("")
+    condition = yield
+    wait_for_site_archive(site)
+    run_printed(site, condition.command, "--yes")
+    yield
+    delete_policy(site)
 
 
 @provokes(ConditionKind.ARCHIVE_BEHIND, _EXTRA_POLICY, runs_last=True)

@@ -167,7 +167,7 @@ CHANGING_METHODS = frozenset(
         "OrientDbFiles": "Import",
         "Policies": "Apply Create Delete Update",
         "Records": "OpenSession",
-        "Recoveries": "Upload",
+        "Recoveries": "AbandonUndo Upload",
         "RestorePoints": "Create",
         "Retention": "Apply Collect",
         "Snapshots": "AcceptLoss AcceptRepository Delete HandOver Pin Restore Unpin",

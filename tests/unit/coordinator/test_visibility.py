@@ -33,6 +33,8 @@ def restricted_caller() -> Iterator[None]:
         (ConditionKind.RECORDS_LOST, "nightly/shop", True),
         (ConditionKind.RECORDS_LOST, "nightly/rival", False),
         (ConditionKind.DATABASE_WITHOUT_POLICY, "rival", False),
+        (ConditionKind.UNDO_UNFINISHED, "shop", True),
+        (ConditionKind.UNDO_UNFINISHED, "other", False),
         (ConditionKind.STANDBY_STOPPED, "rival/Person.name", False),
         (ConditionKind.BACKUP_FAILED, "nightly", True),
         (ConditionKind.BACKUP_FAILED, "rival", False),

@@ -1535,6 +1535,7 @@ class Recoveries(base.Blocking[AsyncRecoveries]):
         database: str = "",
         user: str | None = None,
         period: StatementPeriod | None = None,
+        finish: bool = False,
         repository: str = "",
         on_conflict: ConflictRule | None = None,
         allow_steps: bool = False,
@@ -1556,6 +1557,8 @@ class Recoveries(base.Blocking[AsyncRecoveries]):
             user: consider only statements by this user.
             period: to undo exactly the statements that a dry run with `since` has shown, repeat its arguments, and pass
                 the `proto.recovery.request.undo.resolved.period` of its finished job.
+            finish: instead of selecting statements, finish the undo of schema changes that has stopped halfway in
+                `database`. It keeps its `on_conflict`, unless you pass one.
             repository: the repository that contains the archive (default: the main repository).
             on_conflict: what to do if a record was later changed or deleted, or if the undo would violate a unique key
                 or a constraint: `"fail"` (default), `"skip"` or `"overwrite"`.
@@ -1572,6 +1575,8 @@ class Recoveries(base.Blocking[AsyncRecoveries]):
             ChangesSinceNotArchived: no unbroken archive follows the restore point or the snapshot.
             UnknownStatement, AmbiguousStatement: an id matches no statement, or more than one.
             UndoConflict, SchemaChangeNotUndone, StatementUnfinished, AtomicWriteContended: the undo was rejected.
+            EarlierUndoUnfinished: first finish or abandon the undo of other schema changes in this database.
+            NoUnfinishedUndo: there is nothing to `finish`.
             RecoveryUnfinished, FailedAfterChange: the undo stopped early. Run it again to complete it.
 
         Example:
@@ -1590,6 +1595,7 @@ class Recoveries(base.Blocking[AsyncRecoveries]):
                     database=database,
                     user=user,
                     period=period,
+                    finish=finish,
                     repository=repository,
                     on_conflict=on_conflict,
                     allow_steps=allow_steps,
@@ -1599,6 +1605,28 @@ class Recoveries(base.Blocking[AsyncRecoveries]):
                 )
             ),
         )
+
+    def abandon_undo(self, database: str, *, dry_run: bool = False) -> models.AbandonUndoResponse:
+        """Give up an undo of schema changes that has stopped halfway, and reopen the classes that it has closed.
+
+        The records and the schema stay half reverted. To complete the undo instead, call `undo` with `finish=True`.
+
+        Args:
+            database: the database that the `undo-unfinished` condition names.
+            dry_run: only report what would remain.
+
+        Returns:
+            The `reopened_classes`, and the `remaining_changes` that the undo has not made to the schema.
+
+        Raises:
+            NoUnfinishedUndo, UndoRunning: the database has no undo that has stopped halfway.
+
+        Example:
+            >>> coordinator.recoveries.abandon_undo("shop")
+            Traceback (most recent call last):
+            quiesce.errors.NoUnfinishedUndo: Database `shop` has no unfinished undo. Nothing was changed.
+        """
+        return self._thread.run(self._async_client.abandon_undo(database, dry_run=dry_run))
 
     def upload(self, path: str | Path, *, passphrase: str = "") -> Generator[models.UploadResponse]:
         """Upload a snapshot file to the coordinator, to recover from it with `run`.

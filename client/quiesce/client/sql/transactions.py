@@ -24,7 +24,14 @@ from quiesce.client.sql.statements import (
 )
 from quiesce.client.writes import check_batch
 from quiesce.durations import POLL_S, choose_pause_s
-from quiesce.errors import DuplicateKey, InvalidRequest, InvalidTransaction, NotApplied, TransactionAborted
+from quiesce.errors import (
+    ClassClosedForUndo,
+    DuplicateKey,
+    InvalidRequest,
+    InvalidTransaction,
+    NotApplied,
+    TransactionAborted,
+)
 from quiesce.locks import InterruptSafeLock
 from quiesce.records import RID, CommandResult, Record, Row, arguments
 from quiesce.records.arguments import SqlParameters
@@ -492,6 +499,7 @@ class _TransactionRetries:
         # Only conflicts on commit are retried. Before the commit, UnknownRecord and StaleVersion reflect the state of
         # the view, so every new attempt would raise them again.
         may_retry = error is transaction._conflict or isinstance(error, TransactionAborted)  # noqa: SLF001  one module
+        may_retry |= isinstance(error, ClassClosedForUndo)
         if may_retry and isinstance(error, DuplicateKey):
             may_retry = self._key_conflicts.register_conflict(error)
         pause_s = choose_pause_s(self._retry_count, POLL_S)

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from quiesce.errors import DuplicateKey, InvalidRequest, StatementNotSupported, UnfitValue
 from quiesce.records import Document
 from quiesce.records.schema import Schema
+from quiesce.records.undo_marker import check_class_open
 from quiesce.sql.expressions.evaluation import EvaluationContext
 from quiesce.sql.formatting import format_expression
 from quiesce.sql.reads.index_choice import split_conjuncts
@@ -69,6 +70,7 @@ def plan_upsert(statement: Update, schema: Schema) -> UpsertPlan:
     Raises:
         StatementNotSupported: the target is not a document or vertex class, or the condition contains OR.
         InvalidRequest: the condition does not specify the key of a unique index.
+        ClassClosedForUndo: there is no such index while an undo has closed the class.
     """
     if not isinstance(statement.target, ClassTarget):
         raise StatementNotSupported(what="UPSERT on this kind of target", instead=": specify a class name")
@@ -94,6 +96,8 @@ def plan_upsert(statement: Update, schema: Schema) -> UpsertPlan:
         is_unique = index.maintained and index.type.upper().startswith("UNIQUE")
         if is_unique and all(key_equalities) and schema.is_subclass(class_name, index.class_name):
             return UpsertPlan(statement, class_name, equalities, tuple(filter(None, key_equalities)))
+    # The undo may be about to bring the index back.
+    check_class_open(schema, class_name)
     raise InvalidRequest(
         detail=f"UPSERT needs a unique index on class `{class_name}`, and `field = value` in WHERE for each indexed "
         "field. Otherwise two clients could both create the record. Create the index, or wait until it is built"

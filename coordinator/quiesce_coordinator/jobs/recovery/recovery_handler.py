@@ -42,6 +42,7 @@ from quiesce_coordinator.cluster_state.job_store import JobStore
 from quiesce_coordinator.jobs.manager import JobHandler, generate_id
 from quiesce_coordinator.jobs.progress import count_recovered_records
 from quiesce_coordinator.jobs.recovery.process import RecoveryProcesses
+from quiesce_coordinator.jobs.recovery.unfinished import select_unfinished_undo
 from quiesce_coordinator.jobs.results import build_failure, build_job_error
 from quiesce_coordinator.jobs.runner import JobRunner
 from quiesce_core.base.failpoints import hit_failpoint
@@ -90,6 +91,8 @@ class RecoveryHandler(JobHandler):
         lineage = Lineage.from_member_list((await self._client.admin.members()).proto)
         if request.expected_cluster_id not in ("", lineage.cluster_id):
             raise WrongCluster(actual=lineage.cluster_id, expected=request.expected_cluster_id)
+        if request.undo.finish:
+            await select_unfinished_undo(self._client, request)
         means_latest = request.snapshot_id in ("", LATEST) or request.protects_later_writes
         await self.processes.choose_snapshot(request, lineage, job.user)
         is_in_place = get_target_database(request) == request.database

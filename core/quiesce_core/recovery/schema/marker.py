@@ -70,6 +70,15 @@ class UndoRun:
         )
 
 
+def remove_counters(definition: Database) -> Database:
+    """Return a definition as the nodes store it. They add the counters only to their responses."""
+    stored = copy.deepcopy(definition)
+    for cluster in stored.clusters:
+        cluster.ClearField("records")
+        cluster.ClearField("next_position")
+    return stored
+
+
 def _build_finishing_request(request: RecoverRequest) -> RecoverRequest:
     """Return a request that selects exactly the same statements at any later time."""
     undo = copy.deepcopy(request.undo)

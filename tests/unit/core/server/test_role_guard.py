@@ -21,6 +21,7 @@ POLICIES = {f"Policies/{name}" for name in ("Create", "Update", "Apply", "Delete
 SNAPSHOTS = {f"Snapshots/{name}" for name in ("AcceptLoss", "HandOver", "Delete", "Pin", "Unpin")}
 BACKUPS = SNAPSHOTS | {
     "Drills/Run",
+    "Recoveries/AbandonUndo",
     "Recoveries/Run",
     "RestorePoints/Create",
     "Retention/Apply",

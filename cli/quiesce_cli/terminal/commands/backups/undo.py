@@ -8,6 +8,7 @@ import click
 
 from quiesce.rpc.conversion import stream_protos
 from quiesce.v1.jobs_pb2 import Job, JobProgress
+from quiesce.v1.recoveries_pb2 import AbandonUndoResponse
 from quiesce_cli.terminal.clients import connect_coordinator, wait_for_coordinator
 from quiesce_cli.terminal.commands.backups.history import NAME_OR_PAST_TIME
 from quiesce_cli.terminal.commands.backups.recover import confirm_and_run, follow_recovery
@@ -41,10 +42,13 @@ from quiesce_cli.terminal.target import MutatingCommand, coordinator_option
     help="Only undo statements in this database.",
 )
 @click.option("--user", metavar="NAME", help="Only undo statements run by this user.")
+@click.option("--finish", is_flag=True, help="Finish the undo that has stopped halfway in --database.")
+@click.option(
+    "--abandon", is_flag=True, help="Give up that undo: reopen its classes, and keep the database half reverted."
+)
 @click.option(
     "--on-conflict",
     type=ON_CONFLICT,
-    default="fail",
     help="What to do if the undo conflicts with a later change, a unique key or a constraint.  [default: fail]",
 )
 @add_steps_option
@@ -67,6 +71,7 @@ def undo_statement(
     coordinator: str,
     dry_run: bool,
     detach: bool,
+    abandon: bool,
     **options: Any,  # The other options, passed unchanged to every job.
 ) -> None:
     """Revert statements or a whole migration while keeping all later changes.
@@ -82,7 +87,12 @@ def undo_statement(
     The undo runs as a background job, so Ctrl-C does not cancel it. To revert an earlier undo, pass its id as
     STATEMENT. --since never reverts an undo.
     """
-    if not statements and since is None:
+    if abandon:
+        if not database or statements or since or until or detach or any(options.values()):
+            raise click.UsageError("--abandon requires --database, and takes no statements or options of an undo.")
+        _abandon_undo(output, coordinator, database, dry_run=dry_run)
+        return
+    if not statements and since is None and not options["finish"]:
         raise click.UsageError("Specify a STATEMENT id, or select statements with --user and --since.")
 
     # The coordinator runs an undo as a recovery job. Normally this command starts two jobs: a dry run that finds the
@@ -116,12 +126,40 @@ def undo_statement(
         confirmed: dict[str, Any] = {
             **filters,
             "database": request.database,
-            "period": resolved.period if resolved.HasField("period") else None,
+            "period": resolved.period if resolved.HasField("period") and not options["finish"] else None,
         }
         job = recoveries.undo(*statements, **confirmed, **options)
         return stream_protos(job.watch())
 
     confirm_and_run(output, start_dry_run, start_confirmed_undo, dry_run=dry_run, detach=detach)
+
+
+def _abandon_undo(output: Output, coordinator: str, database: str, *, dry_run: bool) -> None:
+    recoveries = connect_coordinator(coordinator).recoveries
+
+    def abandon(*, is_dry_run: bool) -> AbandonUndoResponse:
+        return wait_for_coordinator(output, lambda: recoveries.abandon_undo(database, dry_run=is_dry_run)).proto
+
+    if dry_run:
+        plan = abandon(is_dry_run=True)
+        description = _describe_abandoned("This abandons", database, plan)
+        output.print_result(plan, f"{description}\nDry run: nothing was changed.")
+        return
+    output.confirm_change(lambda: _describe_abandoned("This abandons", database, abandon(is_dry_run=True)))
+    result = abandon(is_dry_run=False)
+    output.print_result(result, _describe_abandoned("Abandoned", database, result))
+
+
+def _describe_abandoned(verb: str, database: str, state: AbandonUndoResponse) -> str:
+    lines = [f"{verb} undo {state.job_id} in `{database}`. The records and the schema stay partly reverted."]
+    if state.reopened_classes:
+        lines.append(f"These classes are reopened for writes: {', '.join(state.reopened_classes)}.")
+    if state.remaining_changes:
+        lines.append("The undo has not made these schema changes:")
+        lines += (f"  {change}" for change in state.remaining_changes)
+    if unlisted_count := state.remaining_change_count - len(state.remaining_changes):
+        lines.append(f"  and {unlisted_count:,} more")
+    return "\n".join(lines)
 
 
 def _warn_of_schema_changes(output: Output, events: Iterator[JobProgress]) -> Iterator[JobProgress]:
