@@ -538,11 +538,16 @@ class FieldChange(Model[history_pb2.FieldChange], message=history_pb2.FieldChang
         before: ``str``. The value as JSON, or empty if the field is absent. Long values are truncated, and end with
             `…`.
         after: ``str``.
+        before_text: ``str``. The same values for people, as the console shows them, with times in the database's time
+            zone. Long values are reduced to the part that differs. Escape control characters before you print them.
+        after_text: ``str``.
     """
 
     name: str
     before: str
     after: str
+    before_text: str
+    after_text: str
 
 
 class FileProgress(Model[orientdb_files_pb2.FileProgress], message=orientdb_files_pb2.FileProgress):
@@ -1144,11 +1149,14 @@ class PlannedSchemaChange(Model[recovery_job_pb2.PlannedSchemaChange], message=r
         action: ``Literal['unspecified', 'put back', 'overwrite', 'relink', 'skip', 'omit', 'conflict', 'revert',
             'delete', 'written since']``. REVERT, SKIP or CONFLICT.
         detail: ``str``. A human-readable reason for SKIP or CONFLICT.
+        records: ``int | None``. If a class or a record cluster is dropped or comes back: the number of records that it
+            loses or gets back.
     """
 
     description: str
     action: Literal['unspecified', 'put back', 'overwrite', 'relink', 'skip', 'omit', 'conflict', 'revert', 'delete', 'written since']
     detail: str
+    records: int | None
 
 
 class Policy(Model[policies_pb2.Policy], message=policies_pb2.Policy):
@@ -2372,7 +2380,9 @@ class StatementSummary(Model[history_pb2.StatementSummary], message=history_pb2.
         last: ``str | None``.
         first_time: ``datetime | None``.
         last_time: ``datetime | None``.
-        created: ``int``. Record counts. A record is counted once for each write that changed it.
+        created: ``int``. Record counts. A record counts once, even if several writes changed it: as deleted if it was
+            deleted in the end, and otherwise as created if it was created. `deleted` includes
+            `DefinitionChange.dropped_records`.
         updated: ``int``.
         deleted: ``int``.
         classes: ``list[str]``. The 10 classes with the most changed records. `more_classes` counts the remaining
@@ -2380,7 +2390,7 @@ class StatementSummary(Model[history_pb2.StatementSummary], message=history_pb2.
         more_classes: ``int``.
         changes_schema: ``bool``. Whether the statement created, altered, renamed or dropped the database.
         drops_records: ``bool``. Whether the statement dropped the database or any record clusters. The affected classes
-            are listed in `classes`, but the dropped records are not counted.
+            are listed in `classes`.
         irreversible: ``bool``. Whether the statement imported records, or created, renamed or dropped the database. No
             undo can revert that.
         description: ``str``. A human-readable summary, such as "updated 3 Item (price)". Only GetHistory sets

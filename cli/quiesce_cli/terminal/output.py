@@ -72,6 +72,8 @@ class Column[Item]:
     right: bool = False
     # Shown only with `--output wide`.
     wide: bool = False
+    # For the last column: never truncated to fit the terminal, because the end of its text matters most.
+    complete: bool = False
 
     def format_cell(self, item: Item) -> str:
         """Return the cell text for an item. None and empty strings are shown as `-`."""
@@ -195,7 +197,7 @@ class Output:
 
         # A truncated id or name is useless, so only the last column is truncated.
         last_column_width = None
-        if self.output_format == "text" and self._out.isatty():
+        if self.output_format == "text" and self._out.isatty() and not columns[-1].complete:
             used_width = sum(width + len(_COLUMN_SEPARATOR) for width in widths[:-1])
             last_column_width = max(shutil.get_terminal_size().columns - used_width, _MIN_CELL_WIDTH)
 

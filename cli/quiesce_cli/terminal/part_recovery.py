@@ -134,19 +134,24 @@ def parse_part_options(
     }
 
 
-def format_field_changes(record: PlannedRecord | RecordVersion, *, is_whole: bool) -> list[str]:
-    """Describe each changed field as `name: old -> new`.
+def format_field_change(name: str, before: str, after: str, *, is_whole: bool) -> str:
+    """Describe a changed field as `name: old -> new`. A value is empty if the field is missing.
 
-    Set `is_whole` if the whole record is created or deleted. Each field is then shown with its only value.
+    Set `is_whole` if the whole record is created or deleted. The field is then shown with its only value.
     """
+    if is_whole:
+        return f"{name}: {before or after}"
+    return f"{name}: {before or '(nothing)'} -> {after or '(nothing)'}"
+
+
+def format_field_changes(record: PlannedRecord | RecordVersion, *, is_whole: bool) -> list[str]:
+    """Describe the changed fields of a record: see `format_field_change`."""
     changes = []
     for field in record.fields:
-        if is_whole:
-            changes.append(f"{field.name}: {field.before or field.after}")
-        else:
-            before = field.before or "(nothing)"
-            after = field.after or "(nothing)"
-            changes.append(f"{field.name}: {before} -> {after}")
+        # A coordinator of 0.7.0 sends only JSON.
+        before = field.before_text or field.before
+        after = field.after_text or field.after
+        changes.append(format_field_change(field.name, before, after, is_whole=is_whole))
     if record.more_fields:
         changes.append(f"and {format_amount(record.more_fields, 'more fields')}")
     return changes
@@ -167,7 +172,8 @@ def format_planned_schema_change(change: PlannedSchemaChange) -> str:
     """Describe what an undo does with one class, property or index in a single line."""
     action = "schema" if change.action == RECORD_ACTION_REVERT else format_enum(change, "action")
     detail = f": {change.detail}" if change.detail else ""
-    return escape_to_single_line(f"{action:9}  {change.description}{detail}")
+    records = f" ({format_amount(change.records, 'records')})" if change.HasField("records") else ""
+    return escape_to_single_line(f"{action:9}  {change.description}{records}{detail}")
 
 
 def changes_anything(part: PartReport) -> bool:

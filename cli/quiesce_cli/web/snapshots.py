@@ -24,7 +24,7 @@ from quiesce.rpc.conversion import to_protos
 from quiesce.sql.point_queries import PointView, query_point_database
 from quiesce.sql.rows import SqlRow
 from quiesce.sql.syntax import Select
-from quiesce.text import format_amount
+from quiesce.text import escape_to_single_line, format_amount
 from quiesce.unicode import to_lower_case
 from quiesce.v1.snapshot_records_pb2 import ReadableSnapshot
 from quiesce_cli.json_forms import to_json_form
@@ -32,7 +32,14 @@ from quiesce_cli.web.headlines import Headline, Urgency
 from quiesce_cli.web.requests import WebRequest
 from quiesce_cli.web.statements import StatementExecution, SubmittedStatement
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
-from quiesce_core.recovery.diff import ClassCounts, DatabaseDiff, RecordDifference, field_to_json, open_current_state
+from quiesce_core.records.display import ChangeTexts, truncate_text
+from quiesce_core.recovery.diff import (
+    ClassCounts,
+    DatabaseDiff,
+    RecordDifference,
+    format_schema_values,
+    open_current_state,
+)
 from quiesce_core.schema.security import describe_withheld_classes
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import LATEST
@@ -40,9 +47,8 @@ from quiesce_core.snapshot.origin import format_origin
 
 _SEPARATOR = "@"
 _TARGET_PREFIX = "at:"
-# Limits on how much of each differing record is shown.
+# The number of fields that are shown for each differing record.
 _MAX_FIELDS = 20
-_MAX_VALUE_CHARACTERS = 200
 _OVERWRITE = ("--on-conflict", "overwrite")
 
 
@@ -191,7 +197,7 @@ async def compare_with_now(
             if class_name:
                 # The diff includes subclasses, but the page lists each class separately.
                 differences = (record for record in diff.iter_records() if record.class_name == class_name)
-                return _describe_records(path, differences, can_recover_part=can_recover_part)
+                return _describe_records(path, differences, diff.display_schema, can_recover_part=can_recover_part)
             if live_view is not None:
                 # The diff counts the differences as they are iterated.
                 for _ in diff.iter_records():
@@ -244,7 +250,10 @@ def _describe_diff(path: SnapshotPath, schema: Schema, diff: DatabaseDiff, *, ca
     return {
         "answer": Headline(Urgency.NOTE, (text,), () if can_recover_part else ((note,),)),
         "classes": [describe_class(counts) for counts in diff.counts.values() if counts.differences],
-        "schema": list(map(_shorten_values, summary["schema"][:STATUS_DIFFERENCES])),
+        "schema": [
+            entry | _describe_values(difference.path, format_schema_values(difference))
+            for entry, difference in zip(summary["schema"][:STATUS_DIFFERENCES], diff.schema, strict=False)
+        ],
         "commands": _build_commands(path, exists=True),
     }
 
@@ -262,26 +271,25 @@ def _build_commands(path: SnapshotPath, *, exists: bool) -> list[dict[str, str]]
 
 
 def _describe_records(
-    path: SnapshotPath, differences: Iterator[RecordDifference], *, can_recover_part: bool
+    path: SnapshotPath, differences: Iterator[RecordDifference], schema: Schema, *, can_recover_part: bool
 ) -> dict[str, Any]:
     """Return the first differing records as JSON, each with a command to recover it where that is possible."""
     records = []
     for difference in islice(differences, STATUS_DIFFERENCES):
         options = ("--record", str(difference.rid), *(_OVERWRITE if difference.after else ()))
-        fields = difference.list_fields()[:_MAX_FIELDS]
+        fields = difference.format_fields(schema)[:_MAX_FIELDS]
         records.append(
             {
                 "change": difference.change,
                 "rid": str(difference.rid),
-                "fields": [_shorten_values(field_to_json(field)) for field in fields],
+                "fields": [_describe_values(field_path, texts) for field_path, texts in fields],
                 "command": path.format_command("recover", *options) if can_recover_part and difference.before else "",
             }
         )
     return {"records": records}
 
 
-def _shorten_values(json_form: dict[str, str | None]) -> dict[str, str | None]:
-    return {
-        name: text if text is None or len(text) <= _MAX_VALUE_CHARACTERS else f"{text[:_MAX_VALUE_CHARACTERS]}…"
-        for name, text in json_form.items()
-    }
+def _describe_values(path: str, texts: ChangeTexts) -> dict[str, str | None]:
+    """Return a difference as the page shows it. A browser would hide control characters, or obey them."""
+    before, after = (escape_to_single_line(text) or None for text in texts.shorten())
+    return {"path": escape_to_single_line(truncate_text(path)), "before": before, "after": after}

@@ -577,6 +577,7 @@ class DefinitionChange(_message.Message):
     DROPPED_FROM_CLASSES_FIELD_NUMBER: _builtins.int
     RESCAN_FIELD_NUMBER: _builtins.int
     EDITS_FIELD_NUMBER: _builtins.int
+    DROPPED_RECORDS_FIELD_NUMBER: _builtins.int
     created: _builtins.bool
     """The database was created."""
     dropped: _builtins.bool
@@ -616,6 +617,12 @@ class DefinitionChange(_message.Message):
         the rest. Not present in older archives.
         """
 
+    @_builtins.property
+    def dropped_records(self) -> _containers.RepeatedCompositeFieldContainer[Global___DroppedRecords]:
+        """The records that were dropped with the database or with `dropped_clusters`, sorted by class. Classes without
+        records are omitted. Not present below cluster level 6.
+        """
+
     def __init__(
         self,
         *,
@@ -629,14 +636,38 @@ class DefinitionChange(_message.Message):
         dropped_from_classes: _abc.Iterable[_builtins.str] | None = ...,
         rescan: _builtins.bool = ...,
         edits: _abc.Iterable[_builtins.str] | None = ...,
+        dropped_records: _abc.Iterable[Global___DroppedRecords] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["definition", b"definition"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created", b"created", "definition", b"definition", "dropped", b"dropped", "dropped_clusters", b"dropped_clusters", "dropped_from_classes", b"dropped_from_classes", "edits", b"edits", "former_name", b"former_name", "published", b"published", "published_clusters", b"published_clusters", "rescan", b"rescan"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created", b"created", "definition", b"definition", "dropped", b"dropped", "dropped_clusters", b"dropped_clusters", "dropped_from_classes", b"dropped_from_classes", "dropped_records", b"dropped_records", "edits", b"edits", "former_name", b"former_name", "published", b"published", "published_clusters", b"published_clusters", "rescan", b"rescan"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DefinitionChange: _TypeAlias = DefinitionChange  # noqa: Y015
+
+@_typing.final
+class DroppedRecords(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CLASS_NAME_FIELD_NUMBER: _builtins.int
+    RECORDS_FIELD_NUMBER: _builtins.int
+    class_name: _builtins.str
+    """Empty for the record clusters that belonged to no class."""
+    records: _builtins.int
+    def __init__(
+        self,
+        *,
+        class_name: _builtins.str = ...,
+        records: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["class_name", b"class_name", "records", b"records"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DroppedRecords: _TypeAlias = DroppedRecords  # noqa: Y015
 
 @_typing.final
 class KeyOwnerChange(_message.Message):

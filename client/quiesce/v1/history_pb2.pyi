@@ -53,16 +53,16 @@ class StatementSummary(_message.Message):
     first_ms: _builtins.int
     last_ms: _builtins.int
     created: _builtins.int
-    """Record counts. A record is counted once for each write that changed it."""
+    """Record counts. A record counts once, even if several writes changed it: as deleted if it was deleted in the end,
+    and otherwise as created if it was created. `deleted` includes `DefinitionChange.dropped_records`.
+    """
     updated: _builtins.int
     deleted: _builtins.int
     more_classes: _builtins.int
     changes_schema: _builtins.bool
     """Whether the statement created, altered, renamed or dropped the database."""
     drops_records: _builtins.bool
-    """Whether the statement dropped the database or any record clusters. The affected classes are listed in `classes`,
-    but the dropped records are not counted.
-    """
+    """Whether the statement dropped the database or any record clusters. The affected classes are listed in `classes`."""
     irreversible: _builtins.bool
     """Whether the statement imported records, or created, renamed or dropped the database. No undo can revert that."""
     description: _builtins.str
@@ -328,20 +328,29 @@ class FieldChange(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     BEFORE_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
+    BEFORE_TEXT_FIELD_NUMBER: _builtins.int
+    AFTER_TEXT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     before: _builtins.str
     """The value as JSON, or empty if the field is absent. Long values are truncated, and end with `…`."""
     after: _builtins.str
+    before_text: _builtins.str
+    """The same values for people, as the console shows them, with times in the database's time zone. Long values are
+    reduced to the part that differs. Escape control characters before you print them.
+    """
+    after_text: _builtins.str
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
         before: _builtins.str = ...,
         after: _builtins.str = ...,
+        before_text: _builtins.str = ...,
+        after_text: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "before", b"before", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "after_text", b"after_text", "before", b"before", "before_text", b"before_text", "name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

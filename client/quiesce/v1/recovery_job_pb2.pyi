@@ -763,24 +763,30 @@ class PlannedSchemaChange(_message.Message):
     DESCRIPTION_FIELD_NUMBER: _builtins.int
     ACTION_FIELD_NUMBER: _builtins.int
     DETAIL_FIELD_NUMBER: _builtins.int
+    RECORDS_FIELD_NUMBER: _builtins.int
     description: _builtins.str
     """A human-readable description, such as "drop property Item.price"."""
     action: Global___RecordAction.ValueType
     """REVERT, SKIP or CONFLICT."""
     detail: _builtins.str
     """A human-readable reason for SKIP or CONFLICT."""
+    records: _builtins.int
+    """If a class or a record cluster is dropped or comes back: the number of records that it loses or gets back."""
     def __init__(
         self,
         *,
         description: _builtins.str = ...,
         action: Global___RecordAction.ValueType = ...,
         detail: _builtins.str = ...,
+        records: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_records", b"_records", "records", b"records"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "description", b"description", "detail", b"detail"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_records", b"_records", "action", b"action", "description", b"description", "detail", b"detail", "records", b"records"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__records: _TypeAlias = _typing.Literal["records"]  # noqa: Y015
+    _WhichOneofArgType__records: _TypeAlias = _typing.Literal["_records", b"_records"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__records) -> _WhichOneofReturnType__records | None: ...
 
 Global___PlannedSchemaChange: _TypeAlias = PlannedSchemaChange  # noqa: Y015
 

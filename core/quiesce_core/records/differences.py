@@ -1,7 +1,7 @@
 """Compares documents and schemas, and reports the path of each difference."""
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import msgspec
@@ -15,8 +15,13 @@ from quiesce_core.records.lossless_json import JsonPairs, format_json, parse_jso
 _MAX_VALUE_CHARS = 80
 _SET_TYPE_CODES = frozenset("ne")
 _BAG_TYPE_CODE = "g"
+# The types of the items in a field are compared as another field, whose name has this prefix.
+_SHAPE_PREFIX = "@shapes."
 # Bookkeeping that is not compared: counters, and the ids that a store assigns to its indexes.
 _IGNORED_FIELDS = {"RecordCluster": ("records", "next_position"), "IndexDefinition": ("id",)}
+
+# The field names and list indexes that lead to a value inside a document.
+type PathKeys = tuple[str | int, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +40,8 @@ class Difference:
     path: str
     left: str | None
     right: str | None
+    # The steps of `path` in a document. For a difference in the types of a collection's items, they lead to the field.
+    keys: PathKeys = field(default=(), compare=False)
 
     def __str__(self) -> str:
         subject = f"{self.kind} {self.name}"
@@ -80,8 +87,14 @@ def diff_documents(rid: str, left: bytes, right: bytes, *, bag_order: bool = Tru
     unordered = _SET_TYPE_CODES if bag_order else _SET_TYPE_CODES | {_BAG_TYPE_CODE}
     left_tree = _build_typed_tree(parse_json(left), unordered=unordered)
     right_tree = _build_typed_tree(parse_json(right), unordered=unordered)
-    for path, left_text, right_text in _diff_typed_values(left_tree, right_tree, ""):
-        yield Difference("record", rid, path, left_text, right_text)
+    for keys, left_text, right_text in _diff_typed_values(left_tree, right_tree, ()):
+        field_keys = tuple(key.removeprefix(_SHAPE_PREFIX) if isinstance(key, str) else key for key in keys)
+        yield Difference("record", rid, format_path(keys), left_text, right_text, field_keys)
+
+
+def format_path(keys: PathKeys) -> str:
+    """Return a path such as `address.tags[2]`."""
+    return "".join(f"[{key}]" if isinstance(key, int) else f".{key}" for key in keys).removeprefix(".")
 
 
 def diff_schemas(left: Database, right: Database) -> Iterator[Difference]:
@@ -119,8 +132,8 @@ def _diff_definitions(kind: str, name: str, left: object, right: object) -> Iter
         return
     left_tree = _build_typed_tree(parse_json(left_json), is_record=False)
     right_tree = _build_typed_tree(parse_json(right_json), is_record=False)
-    for path, left_text, right_text in _diff_typed_values(left_tree, right_tree, ""):
-        yield Difference(kind, name, path, left_text, right_text)
+    for keys, left_text, right_text in _diff_typed_values(left_tree, right_tree, ()):
+        yield Difference(kind, name, format_path(keys), left_text, right_text)
 
 
 def _decode_preserved_section(database: Database, section: str) -> Any:
@@ -186,7 +199,7 @@ def _build_typed_tree(
         }
         # The remaining codes have no field, and so no effect. Compare them anyway, because an exact copy keeps them.
         fields |= {f"@fieldTypes.{name}": _TypedValue(code) for name, code in codes.items()}
-        fields |= {f"@shapes.{name}": _TypedValue(shape) for name, shape in shapes.items()}
+        fields |= {_SHAPE_PREFIX + name: _TypedValue(shape) for name, shape in shapes.items()}
         return _TypedValue(fields, type_code)
     if isinstance(value, list):
         items = [_build_typed_tree(item, is_record=is_record, unordered=unordered) for item in value]
@@ -197,8 +210,8 @@ def _build_typed_tree(
 
 
 def _diff_typed_values(
-    left: _TypedValue | None, right: _TypedValue | None, path: str
-) -> Iterator[tuple[str, str | None, str | None]]:
+    left: _TypedValue | None, right: _TypedValue | None, path: PathKeys
+) -> Iterator[tuple[PathKeys, str | None, str | None]]:
     """Yield (path, left text, right text) for each difference between two values. None means a missing value.
 
     Objects and equally long lists are compared item by item if their types match. Anything else differs as a whole.
@@ -209,12 +222,11 @@ def _diff_typed_values(
         match left.value, right.value:
             case dict() as left_items, dict() as right_items:
                 for name in sorted(left_items.keys() | right_items.keys()):
-                    field_path = f"{path}.{name}" if path else name
-                    yield from _diff_typed_values(left_items.get(name), right_items.get(name), field_path)
+                    yield from _diff_typed_values(left_items.get(name), right_items.get(name), (*path, name))
                 return
             case list() as left_items, list() as right_items if len(left_items) == len(right_items):
                 for index, (left_item, right_item) in enumerate(zip(left_items, right_items, strict=True)):
-                    yield from _diff_typed_values(left_item, right_item, f"{path}[{index}]")
+                    yield from _diff_typed_values(left_item, right_item, (*path, index))
                 return
 
     left_text = None if left is None else str(left)

@@ -10,22 +10,35 @@ archive to the live database, which can only be read as a whole.
 
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass
+from datetime import UTC
 from itertools import chain
 from operator import attrgetter
 from typing import Any, Literal, NamedTuple, get_args
 
+import msgspec
+
 from quiesce.client.coordinator.snapshot_records import ServedDatabase
-from quiesce.errors import ArchiveNotCurrent, QuiesceError, SecurityClassClosed, UnknownClass, UnknownDatabase
+from quiesce.errors import (
+    ArchiveNotCurrent,
+    InvalidDocument,
+    InvalidRequest,
+    QuiesceError,
+    SecurityClassClosed,
+    UnknownClass,
+    UnknownDatabase,
+)
 from quiesce.records import RID, RawRecord, RecordKind
 from quiesce.records.recovery_target import format_point
 from quiesce.records.schema import Schema
 from quiesce.sql.database_access import DatabaseView
 from quiesce.sql.point_queries import PointView
+from quiesce.sql.rows import RecordRow
 from quiesce.unicode import to_lower_case
 from quiesce.v1.databases_pb2 import Database
 from quiesce.v1.recovery_target_pb2 import ResolvedTarget
-from quiesce_core.records.differences import Difference, diff_schemas, pair_records
-from quiesce_core.recovery.fields import compare_fields, diff_bodies
+from quiesce_core.records.differences import Difference, PathKeys, diff_schemas, format_path, pair_records
+from quiesce_core.records.display import MISSING, ChangeTexts, format_change
+from quiesce_core.recovery.fields import diff_bodies, list_different_fields
 from quiesce_core.schema.security import list_withheld_classes
 
 ChangeKind = Literal["added", "removed", "changed"]
@@ -66,12 +79,68 @@ class RecordDifference(NamedTuple):
         sides = (self.before, self.after)
         kinds = [side.kind for side in sides if side]
         if len(set(kinds)) > 1:
-            return [Difference("record", rid, "@type", *(kind.name.lower() for kind in kinds))]
+            old_kind, new_kind = (kind.name.lower() for kind in kinds)
+            return [Difference("record", rid, "@type", old_kind, new_kind)]
         if RecordKind.BLOB in kinds:
-            sizes = (f"{len(side.body)} bytes" if side else None for side in sides)
-            return [Difference("record", rid, "value", *sizes)]
+            old_size, new_size = (f"{len(side.body)} bytes" if side else None for side in sides)
+            return [Difference("record", rid, "value", old_size, new_size, keys=("value",))]
         before, after = (side.body if side else b"{}" for side in sides)
         return [field for field in diff_bodies(before, after, rid) if all(sides) or field.path != "@class"]
+
+    def format_fields(self, schema: Schema) -> list[tuple[str, ChangeTexts]]:
+        """Return the paths and values of `list_fields` for people, with times in the time zone of `schema`."""
+        differences = self.list_fields()
+        try:
+            sides = (self.before, self.after)
+            old, new = (RecordRow.from_record(side, UTC).document if side else {} for side in sides)
+            return list(_format_differences(differences, old, new, schema))
+        except InvalidDocument, InvalidRequest:
+            # The console cannot show this record, but the other records must still be compared.
+            return [(difference.path, _get_json_texts(difference)) for difference in differences]
+
+
+def _format_differences(
+    differences: list[Difference], old: Any, new: Any, schema: Schema
+) -> Iterator[tuple[str, ChangeTexts]]:
+    """Look up each difference in the decoded documents, and yield its path and its formatted values."""
+    located = {}
+    for difference in differences:
+        keys, old_value, new_value = _find_values(difference.keys, old, new)
+        if not keys or (old_value is MISSING and new_value is MISSING):
+            # What differs is not a field, such as the kind of the record.
+            yield difference.path, _get_json_texts(difference)
+        else:
+            located[keys] = old_value, new_value
+    # If the items of a collection are listed, their types need no line of their own.
+    containers = {keys[:length] for keys in located for length in range(len(keys))}
+    for keys in sorted(located.keys() - containers):
+        old_value, new_value = located[keys]
+        yield format_path(keys), format_change(old_value, new_value, schema)
+
+
+def _find_values(keys: PathKeys, old: Any, new: Any) -> tuple[PathKeys, Any, Any]:
+    """Follow a path in two documents. Stop early at a set, because its items have no index once it is decoded."""
+    for depth, key in enumerate(keys):
+        if isinstance(old, dict) and isinstance(new, dict):
+            old = old.get(key, MISSING)
+            new = new.get(key, MISSING)
+        elif isinstance(old, list) and isinstance(new, list) and isinstance(key, int):
+            old = old[key]
+            new = new[key]
+        else:
+            return keys[:depth], old, new
+    return keys, old, new
+
+
+def _get_json_texts(difference: Difference) -> ChangeTexts:
+    return ChangeTexts(difference.left or "", difference.right or "")
+
+
+def format_schema_values(difference: Difference) -> ChangeTexts:
+    """Return the two values of a schema difference for people."""
+    old, new = (msgspec.json.decode(text) if text else MISSING for text in _get_json_texts(difference))
+    # A definition contains no times, so it needs no time zone.
+    return format_change(old, new, Schema(Database()))
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,6 +190,7 @@ class DatabaseDiff:
 
     Attributes:
         schema: the record clusters, classes and indexes that differ.
+        display_schema: the newer schema, if the database still exists. Times are shown in its time zone.
         counts: the counts of each class, sorted by name. They are complete once `iter_records` is exhausted.
         is_same_database: both sides have the same database id. Otherwise equal record ids may be a coincidence.
         omitted_classes: the security classes whose records are not compared, because the user may not read them.
@@ -134,6 +204,7 @@ class DatabaseDiff:
             SecurityClassClosed: the user may not read one of `classes`.
         """
         self._views = old_view, new_view
+        self.display_schema = (old_view if new_view is None else new_view).schema
         before, after = (Database() if view is None else view.schema.definition for view in self._views)
         withheld = {name for side in (before, after) for name in list_withheld_classes(Schema(side))}
         for name in sorted(withheld):
@@ -167,7 +238,7 @@ class DatabaseDiff:
         for before, after in pair_records(old_records, new_records, attrgetter("rid")):
             # If the record cluster belongs to a different class on each side, records with the same id are unrelated.
             if before and after and self._old_owners[before.rid.cluster] == self._new_owners[after.rid.cluster]:
-                if before.kind != after.kind or any(compare_fields(before, after)):
+                if before.kind != after.kind or list_different_fields(before, after):
                     name = self._old_owners[before.rid.cluster]
                     self.counts[name].changed += 1
                     yield RecordDifference("changed", before.rid, name, before, after)

@@ -7,17 +7,18 @@ record are replaced, the other fields are preserved byte for byte.
 import contextlib
 import functools
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from os.path import commonprefix
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
-from quiesce.errors import InvalidDocument
+from quiesce.errors import InvalidDocument, InvalidRequest
 from quiesce.records import RawRecord, RecordKind, decode_document, encode_columns
+from quiesce.records.schema import Schema
 from quiesce.records.shapes import SHAPE_SEPARATOR
 from quiesce.v1.history_pb2 import RecordVersion
 from quiesce.v1.recovery_job_pb2 import PlannedRecord
 from quiesce_core.records.differences import Difference, diff_documents
+from quiesce_core.records.display import MISSING, ChangeTexts, format_change, truncate_text
 
 _FIELD_TYPES = "@fieldTypes"
 # These keys may appear in a body, but have no meaning there.
@@ -26,13 +27,8 @@ _IGNORED_KEYS = ("@type", "@version", "@rid")
 _BLOB_FIELD = "value"
 # The maximum number of fields that a message shows per record.
 _SHOWN_FIELDS = 20
-# Field names and values are truncated to this length.
-_SHOWN_BYTES = 120
-# The amount of unchanged text to show before and after a difference.
-_CONTEXT_BYTES = 16
 # Tracing or planning one record compares and copies the fields of the same few versions several times.
 _CACHED_BODIES = 4
-_ELLIPSIS = "…".encode()
 _decode_raw_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
@@ -44,11 +40,11 @@ class StoredField(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class FieldDifference(NamedTuple):
-    """A field's old and new value, as JSON for display. A value is empty if the field is missing."""
+    """A field's old and new value, as JSON for programs, and as text for people."""
 
     name: str
-    before: bytes
-    after: bytes
+    json: ChangeTexts
+    text: ChangeTexts
 
 
 class StoredFields(msgspec.Struct, frozen=True, gc=False):
@@ -151,53 +147,45 @@ def list_different_fields(
 
 
 def compare_fields(
-    before: RawRecord | None, after: RawRecord | None, names: Iterable[str] | None = None
+    before: RawRecord | None, after: RawRecord | None, schema: Schema, names: Iterable[str] | None = None
 ) -> Iterator[FieldDifference]:
-    """Yield the fields of `list_different_fields` with their values, for display."""
+    """Yield the fields of `list_different_fields` with their values, for display in the time zone of `schema`."""
     for name in list_different_fields(before, after, names):
         old = read_fields(before).get(name)
         new = read_fields(after).get(name)
-        yield FieldDifference(name, _format_value(old, new), _format_value(new, old))
+        json = ChangeTexts(_format_json(old, new), _format_json(new, old))
+        try:
+            text = format_change(_decode_field(old), _decode_field(new), schema)
+        except InvalidDocument, InvalidRequest:
+            # A value that the console cannot show must not prevent the undo that would correct it.
+            text = json
+        yield FieldDifference(name, json, text)
 
 
-def _format_value(field: StoredField | None, other: StoredField | None) -> bytes:
+def _decode_field(field: StoredField | None) -> Any:
+    return MISSING if field is None else decode_document(_NO_FIELDS.encode_with({"value": field}))["value"]
+
+
+def _format_json(field: StoredField | None, other: StoredField | None) -> str:
     """Return a value as JSON. Its type is appended if nothing else distinguishes it from `other`."""
     if field is None:
-        return b""
+        return ""
+    json = field.value.decode(errors="ignore")
     if field.types and other is not None and field.value == other.value:
         type_codes = ",".join(field.types).lstrip("=")
-        return field.value + f" (type {type_codes})".encode()
-    return field.value
+        return f"{json} (type {type_codes})"
+    return json
 
 
 def add_field_changes(message: PlannedRecord | RecordVersion, differences: Iterable[FieldDifference]) -> None:
-    """Add field differences to a message, truncated so that the message stays below 8 KiB."""
+    """Add field differences to a message, shortened so that the message stays below 13 KiB."""
     # Omit @class for a created or deleted record, because the caller already knows its class.
-    fields = [field for field in differences if field.name != "@class" or (field.before and field.after)]
-    for name, before, after in fields[:_SHOWN_FIELDS]:
-        before_text, after_text = map(_shorten, _cut_common_ends(before, after))
-        message.fields.add(name=_shorten(name.encode()), before=before_text, after=after_text)
+    fields = [field for field in differences if field.name != "@class" or all(field.json)]
+    for field in fields[:_SHOWN_FIELDS]:
+        change = message.fields.add(name=truncate_text(field.name))
+        change.before, change.after = field.json.shorten()
+        change.before_text, change.after_text = field.text.shorten()
     message.more_fields = len(fields[_SHOWN_FIELDS:])
-
-
-def _cut_common_ends(*values: bytes) -> list[bytes]:
-    """Replace a long common prefix and suffix of the values with `…`, so that the difference stands out."""
-    prefix_bytes = len(commonprefix(values))  # noqa: RUF071 — these are not paths
-    reversed_remainders = [value[prefix_bytes:][::-1] for value in values]
-    suffix_bytes = len(commonprefix(reversed_remainders))  # noqa: RUF071 — these are not paths
-
-    shortened = list(values)
-    if prefix_bytes > 2 * _CONTEXT_BYTES:
-        shortened = [_ELLIPSIS + value[prefix_bytes - _CONTEXT_BYTES :] for value in shortened]
-    if suffix_bytes > 2 * _CONTEXT_BYTES:
-        shortened = [value[: -(suffix_bytes - _CONTEXT_BYTES)] + _ELLIPSIS for value in shortened]
-    return shortened
-
-
-def _shorten(text: bytes) -> str:
-    if len(text) > _SHOWN_BYTES:
-        text = text[:_SHOWN_BYTES] + _ELLIPSIS
-    return text.decode(errors="ignore")
 
 
 def diff_bodies(before: bytes, after: bytes, rid: str = "") -> Iterator[Difference]:

@@ -96,7 +96,7 @@ _MAX_VERSION_WITH_MARGIN = 1 << 30
 # With `--allow-steps`, the number of failed atomic writes after which the recovery falls back to steps.
 _ATTEMPTS_BEFORE_STEPS = 5
 # Keeps each message of a dry run below 1 MiB.
-_CHANGES_PER_MESSAGE = 100
+_CHANGES_PER_MESSAGE = 75
 # A dry run lists these records first: they block the recovery, are left out, or are overwritten.
 _LEADING_NOTES = (RECORD_ACTION_CONFLICT, RECORD_ACTION_OMIT, RECORD_ACTION_SKIP, RECORD_ACTION_OVERWRITE)
 # Limits the size of the report, which is stored in the cluster.
@@ -371,7 +371,7 @@ class PartRecovery:
             for batch in batch_items(changes, max_count=_CHANGES_PER_MESSAGE):
                 records = [self._describe_record(change.rid, change.action) for change in batch]
                 for message, change in zip(records, batch, strict=True):
-                    add_field_changes(message, compare_fields(change.before, change.after))
+                    add_field_changes(message, compare_fields(change.before, change.after, self._live.schema))
                 yield records
         for messages in self._describe_notes(RECORD_ACTION_WRITTEN_SINCE):
             yield list(messages.values())
@@ -392,7 +392,7 @@ class PartRecovery:
             names = self.rules.graph.list_differences(current, task.record)
         else:
             names = list(task.reversal.field_writers)
-        return list(compare_fields(current, task.record, names))
+        return list(compare_fields(current, task.record, self._live.schema, names))
 
     def _describe_record(self, rid: RID, action: RecordAction.ValueType, detail: str = "") -> PlannedRecord:
         owner = self._old.owners.get(rid.cluster) or self._live.schema.owners.get(rid.cluster)

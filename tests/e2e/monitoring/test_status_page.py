@@ -169,7 +169,7 @@ def test_snapshot_shows_what_differs_and_its_commands_recover_it(site: Productio
     expect(verdict).to_contain_text("3 records removed, 4 changed, 1 added. 1 change to the schema.")
     expect(databases.locator("option")).to_have_text(["people"])
     changes.get_by_role("button", name="Person").click()
-    expect(changes.locator(".inside tbody tr").first).to_contain_text('name: "Person 0" → "Oops"')
+    expect(changes.locator(".inside tbody tr").first).to_contain_text("name: Person 0 → Oops")
     changes.get_by_role("button", name="Recover #").first.click()
     take_screenshot(page, site, "snapshot-changes")
     paste_into_shell(page, site, changes.locator(".inside tbody"), confirm=True)

@@ -121,7 +121,7 @@ def check_wrong_update(site: Production, client: Client) -> None:
     part = ("--class", "Person")
     overwrite = ("--on-conflict", "overwrite", "--yes")
     refused(site.try_run(*RECOVER, *part, "--yes"), RecordsConflict, "20 records")
-    assert 'name: "secret" -> "Person 3"' in site.try_run(*RECOVER, *part, "--dry-run").output
+    assert "name: secret -> Person 3" in site.try_run(*RECOVER, *part, "--dry-run").output
     site.run(*RECOVER, *part, "--where", "number < 5", *overwrite)
     assert sum(document == old[rid] for rid, document in read_documents(client, "Person").items()) == 5
 

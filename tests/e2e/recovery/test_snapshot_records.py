@@ -129,7 +129,7 @@ def test_users_read_only_their_databases_and_are_audited(production: Production)
     second_id = site.back_up()
     for other in ((), (second_id,)):
         answer = site.try_run("snapshots", "diff", first_id, *other, "--database", "orders", "--fields", **analyst)
-        assert 'name: "Person 15000" -> "Oops"' in answer.output, answer.error
+        assert "name: Person 15000 -> Oops" in answer.output, answer.error
         assert "0 added, 0 removed, 2 changed, 19,998 unchanged" in answer.output
     assert site.try_run("snapshots", "diff", "latest", "--database", "orders", **analyst).code == 0
 

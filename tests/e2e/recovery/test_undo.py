@@ -86,7 +86,7 @@ def check_wrong_update(site: Production, client: Client) -> None:
     assert (wrong["user"], wrong["updated"], wrong["classes"]) == ("application", PEOPLE, ["Person"])
     direct = ("--min-records", "1000", "--repository", site.repository, "--output", "json")
     assert json.loads(site.run(*HISTORY, *direct, QUIESCE_KEY_FILE=str(site.kit)))["statements"][-1] == wrong
-    assert '"secret" -> "corrected"' in site.run(*HISTORY, "--record", str(second))
+    assert "secret -> corrected" in site.run(*HISTORY, "--record", str(second))
     for token in (operator, stranger):
         refused(site.try_run(*HISTORY, **token), NotAllowed, "read")
     refused(site.try_run("undo", wrong["id"], "--dry-run", **stranger), UnknownStatement)

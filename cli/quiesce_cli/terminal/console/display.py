@@ -1,9 +1,9 @@
-"""Formats values, tables, and the output of LIST, INFO and HELP in the style of OrientDB's console.
+"""Formats rows, tables, and the output of LIST, INFO and HELP in the style of OrientDB's console.
 
 Each `describe_*` function returns a pair: the text to display, and the equivalent data for `--output json`.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import msgspec
@@ -11,31 +11,12 @@ import msgspec
 from quiesce.errors import InvalidRequest
 from quiesce.records.json_text import to_json_compatible
 from quiesce.records.schema import Schema
-from quiesce.sql.expressions.conversion import is_collection, list_items, to_text
 from quiesce.sql.rows import RecordRow, SqlRow
 from quiesce.text import escape_to_single_line
 from quiesce.v1.databases_pb2 import ClassDefinition, IndexDefinition, IndexField
 from quiesce_cli.terminal.formatting import format_index_status
 from quiesce_cli.terminal.output import measure_width, pad_cell, truncate_cell
-
-# Longer collections are shown as their size.
-_MAX_LISTED_ITEMS = 10
-
-
-def format_cell(value: Any) -> str:
-    """Return a value as a table cell, in the format of OrientDB's console."""
-    if value is None:
-        return ""
-    if isinstance(value, bytes):
-        return f"byte[{len(value)}]"
-    if is_collection(value):
-        items = list_items(value)
-        return f"[{len(items)}]" if len(items) > _MAX_LISTED_ITEMS else f"[{','.join(map(format_cell, items))}]"
-    if isinstance(value, Mapping):
-        inner = ",".join(f"{key}:{format_cell(element)}" for key, element in value.items() if key != "@class")
-        class_name = value.get("@class")
-        return f"{class_name or ''}{{{inner}}}"
-    return to_text(value)
+from quiesce_core.records.display import format_cell
 
 
 def row_to_json(row: SqlRow) -> dict[str, Any]:

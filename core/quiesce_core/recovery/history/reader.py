@@ -218,7 +218,7 @@ def describe_gaps(history: ClusterHistory, period: HistoryPeriod) -> list[str]:
 def _explain_statement(statement: ArchivedStatement) -> StatementSummary:
     """Return a statement's summary, including the details that only readers of the database may see."""
     summary = summarize_statement(statement)
-    # Unary `+` removes zero counts: the dropped classes, whose records are not counted.
+    # Unary `+` removes zero counts: the dropped classes that were empty, or whose records were not counted.
     largest_classes = (+statement.classes).most_common(HISTORY_NAMES)
     classes = {name: statement.class_details[name] for name, _ in largest_classes}
     more = "…" if len(statement.class_details) > len(classes) else ""

@@ -12,9 +12,11 @@ from quiesce.errors import (
 from quiesce.records import RID, RawRecord, RecordKind
 from quiesce.records.changes import ChangePosition
 from quiesce.records.schema import Schema
-from quiesce.v1.changes_pb2 import Change, ClusterChange
+from quiesce.v1.changes_pb2 import Change, ClusterChange, FieldLinks
 from quiesce.v1.databases_pb2 import Database
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse, RecordVersion
+from quiesce_core.records.display import ChangeTexts
+from quiesce_core.records.lossless_json import quote_json_string
 from quiesce_core.recovery.fields import FieldDifference, add_field_changes, compare_fields
 from quiesce_core.recovery.versions import RecordReplay, is_link_change
 from quiesce_core.repository.archive.history import (
@@ -172,10 +174,12 @@ def _iterate_versions(
         if period.ends_before(replay.start, replay.start_ms):
             continue
         record = None
+        schema = Schema(Database())
         if (database := _open_database(replay.ranges[0].archive.repository, replay.snapshot, database_id)) is not None:
             check_definition(database.definition)
+            schema = Schema(database.definition)
             record = next(map(RawRecord.from_proto, database.get_records([rid.parts])), None)
-        follower = _RecordFollower(rid, record, replay.snapshot.snapshot_id, check_definition)
+        follower = _RecordFollower(rid, record, schema, replay.snapshot.snapshot_id, check_definition)
         versions: deque[RecordVersion] = deque(maxlen=limit)
         for index, change_range in enumerate(replay.ranges, replay.start.timeline_index):
             for version in follower.iterate_versions(read_record_changes([change_range], database_id, [rid.parts])):
@@ -190,7 +194,7 @@ def _iterate_versions(
             # No earlier replay leads up to this snapshot, so the write that produced its version is unknown. Report
             # that version as "found". Its author is unknown too, so it never matches a user filter.
             message = RecordVersion(position=replay.start.position.to_message(), time_ms=replay.start_ms)
-            yield _describe_version(message, RecordVersion.EVENT_FOUND, None, record)
+            yield _describe_version(message, RecordVersion.EVENT_FOUND, None, record, schema)
 
 
 def _open_database(repository: Repository, snapshot: Manifest, database_id: int) -> SnapshotDatabase | None:
@@ -209,15 +213,22 @@ class _RecordFollower:
     Args:
         rid: the id of the record.
         record: its state in the snapshot that the changes follow, or None if it did not exist.
+        schema: the schema in that snapshot. Each version is shown in the time zone that the database had then.
         snapshot_id: the id of that snapshot, for error messages.
         check_definition: called with the database's definition after each schema change. It may raise an error.
     """
 
     def __init__(
-        self, rid: RID, record: RawRecord | None, snapshot_id: str, check_definition: Callable[[Database], None]
+        self,
+        rid: RID,
+        record: RawRecord | None,
+        schema: Schema,
+        snapshot_id: str,
+        check_definition: Callable[[Database], None],
     ) -> None:
         self._check_definition = check_definition
         self._rid = rid
+        self._schema = schema
         self._replay = RecordReplay(record, snapshot_id)
         self._awaits_publication = False
 
@@ -243,12 +254,13 @@ class _RecordFollower:
         previous = self._build_visible_record()
         self._replay.apply_row(columns, row)
         self._awaits_publication = False
-        return _describe_transition(change, previous, self._build_visible_record())
+        return _describe_transition(change, previous, self._build_visible_record(), self._schema)
 
     def _apply_schema_change(self, change: Change) -> RecordVersion | None:
         """Apply a change that may drop or publish the record's database or record cluster. Ignore any other change."""
         schema = change.schema
         self._check_definition(schema.definition)
+        self._schema = Schema(schema.definition)
         is_dropped = schema.dropped or self._rid.cluster in schema.dropped_clusters
         is_published = schema.published or self._rid.cluster in schema.published_clusters
         if not (is_dropped or is_published):
@@ -258,7 +270,7 @@ class _RecordFollower:
         if is_dropped:
             self._replay.reset(None)
         self._awaits_publication = False
-        return _describe_transition(change, previous, self._build_visible_record())
+        return _describe_transition(change, previous, self._build_visible_record(), self._schema)
 
     def _build_visible_record(self) -> RawRecord | None:
         """Return the record that a client would read now, or None if it would find no record."""
@@ -283,7 +295,9 @@ def _create_version_message(change: Change) -> RecordVersion:
     )
 
 
-def _describe_transition(change: Change, previous: RawRecord | None, record: RawRecord | None) -> RecordVersion | None:
+def _describe_transition(
+    change: Change, previous: RawRecord | None, record: RawRecord | None, schema: Schema
+) -> RecordVersion | None:
     """Return the version that a change produced, or None if the change did not affect the record."""
     if record is previous:
         return None
@@ -293,7 +307,7 @@ def _describe_transition(change: Change, previous: RawRecord | None, record: Raw
         event = RecordVersion.EVENT_CREATED
     else:
         event = RecordVersion.EVENT_UPDATED
-    return _describe_version(_create_version_message(change), event, previous, record)
+    return _describe_version(_create_version_message(change), event, previous, record, schema)
 
 
 def _describe_link_change(change: Change, columns: ClusterChange, row: int, replay: RecordReplay) -> RecordVersion:
@@ -302,8 +316,9 @@ def _describe_link_change(change: Change, columns: ClusterChange, row: int, repl
     Comparing the whole vertex for each new edge would take quadratic time.
     """
 
-    def format_links(links: Iterable[str]) -> bytes:
-        return ("[…" + "".join(f',"{link}"' for link in links) + "]").encode()
+    def format_links(field: FieldLinks, format_link: Callable[[str], str]) -> ChangeTexts:
+        removed, added = (",".join(["…", *map(format_link, links)]) for links in (field.removed, field.added))
+        return ChangeTexts(f"[{removed}]", f"[{added}]")
 
     message = _create_version_message(change)
     if columns.link_changes[row].previous_size <= _MAX_BODY_BYTES:
@@ -311,7 +326,7 @@ def _describe_link_change(change: Change, columns: ClusterChange, row: int, repl
     message.event = RecordVersion.EVENT_UPDATED
     message.version = columns.versions[row]
     differences = [
-        FieldDifference(field.name, format_links(field.removed), format_links(field.added))
+        FieldDifference(field.name, format_links(field, quote_json_string), format_links(field, str))
         for field in columns.link_changes[row].fields
     ]
     add_field_changes(message, differences)
@@ -319,12 +334,16 @@ def _describe_link_change(change: Change, columns: ClusterChange, row: int, repl
 
 
 def _describe_version(
-    message: RecordVersion, event: RecordVersion.Event.ValueType, previous: RawRecord | None, record: RawRecord | None
+    message: RecordVersion,
+    event: RecordVersion.Event.ValueType,
+    previous: RawRecord | None,
+    record: RawRecord | None,
+    schema: Schema,
 ) -> RecordVersion:
     message.event = event
     if record is not None:
         message.version = record.version
-        add_field_changes(message, compare_fields(previous, record))
+        add_field_changes(message, compare_fields(previous, record, schema))
         _add_small_body(message, record)
     return message
 

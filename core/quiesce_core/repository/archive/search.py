@@ -26,12 +26,13 @@ from quiesce.records.changes import (
 )
 from quiesce.text import format_time
 from quiesce.unicode import to_lower_case
-from quiesce.v1.changes_pb2 import AccountChange, Change, ClusterChange
+from quiesce.v1.changes_pb2 import AccountChange, Change, ClusterChange, DefinitionChange
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive, select_changes
 from quiesce_core.repository.archive.archive_format import ArchiveSpan
 from quiesce_core.repository.archive.coverage import read_summarized_files
 from quiesce_core.repository.archive.history import ChangeRange, ClusterHistory, HistoryPeriod, HistoryPosition
+from quiesce_core.repository.archive.record_counts import ClusterCounter, RecordCounts
 from quiesce_core.repository.archive.window import Timeline
 
 # Nothing marks the first write of a statement, so a search continues this far beyond the earliest write found.
@@ -59,7 +60,7 @@ class ChangedClass:
 
 @dataclass(slots=True)
 class ArchivedStatement:
-    """A summary of what one statement changed. A record is counted once for each write that changed it.
+    """A summary of what one statement changed. Each record counts once: see record_counts.py.
 
     `database` is the database name as of the statement's last change. Times are Unix milliseconds.
     """
@@ -85,7 +86,7 @@ class ArchivedStatement:
     # Whether it changed the schema, or created, renamed or dropped the database.
     changes_schema: bool = False
     schema_description: str = ""
-    # Whether it dropped the database or record clusters. The affected classes are in `classes`, with a count of 0.
+    # Whether it dropped the database or record clusters. Below cluster level 6, their classes have a count of 0.
     drops_records: bool = False
     # Whether it imported records, or created, renamed or dropped the database.
     is_irreversible: bool = False
@@ -93,6 +94,8 @@ class ArchivedStatement:
     undoes: tuple[int, ...] = ()
     # If it is an undo of too many statements to list them.
     undoes_period: bool = False
+    # By record cluster. Needed only while changes are added.
+    counters: dict[int, ClusterCounter] = field(default_factory=dict, compare=False, repr=False)
 
     @property
     def begin(self) -> HistoryPosition:
@@ -143,29 +146,34 @@ class ArchivedStatement:
             if len(self.schema_description) > _SCHEMA_DESCRIPTION_CHARACTERS:
                 self.schema_description = self.schema_description[:_SCHEMA_DESCRIPTION_CHARACTERS] + "…"
             self.drops_records |= change.schema.dropped or bool(change.schema.dropped_clusters)
-            # List the classes that lost record clusters, without adding to their counts.
-            self.classes.update(dict.fromkeys(change.schema.dropped_from_classes, 0))
+            self._count_dropped_records(change.schema)
 
-        for cluster in change.clusters:
+        for columns in change.clusters:
             # A hidden record cluster is still being loaded by an import, merge or recovery, so clients see no change.
-            if not cluster.hidden:
-                count = len(cluster.positions)
-                created = sum(cluster.created)
-                deleted = list(cluster.kinds).count(0)  # kind 0 marks a deletion
-                self.created += created
-                self.deleted += deleted
-                self.updated += count - created - deleted
-                self.classes[cluster.class_name] += count
-                changed = self.class_details.setdefault(cluster.class_name, ChangedClass())
-                changed.created += created
-                changed.deleted += deleted
-                changed.updated += count - created - deleted
+            if not columns.hidden:
+                counter = self.counters.setdefault(columns.cluster, ClusterCounter())
+                self._add_counts(columns.class_name, counter.add_earlier_write(columns))
 
         for updated in change.updated_fields:
             changed = self.class_details.setdefault(updated.class_name, ChangedClass())
             names = sorted({*changed.fields, *updated.names})
             changed.fields = tuple(names[:HISTORY_NAMES])
             changed.may_have_more_fields |= updated.incomplete or len(names) > HISTORY_NAMES
+
+    def _count_dropped_records(self, schema: DefinitionChange) -> None:
+        # List the classes that lost record clusters, even if they were empty or their records were not counted.
+        self.classes.update(dict.fromkeys(schema.dropped_from_classes, 0))
+        for dropped in schema.dropped_records:
+            self._add_counts(dropped.class_name, RecordCounts(created=0, updated=0, deleted=dropped.records))
+        if schema.dropped_records:
+            self.counters |= {cluster: ClusterCounter(is_dropped=True) for cluster in schema.dropped_clusters}
+
+    def _add_counts(self, class_name: str, counts: RecordCounts) -> None:
+        self.classes[class_name] += sum(counts)
+        for totals in (self, self.class_details.setdefault(class_name, ChangedClass())):
+            totals.created += counts.created
+            totals.updated += counts.updated
+            totals.deleted += counts.deleted
 
 
 @dataclass(frozen=True, slots=True)
@@ -419,6 +427,7 @@ class _StatementCollector:
             if may_have_earlier_writes and len(self._open) <= _MAX_OPEN_STATEMENTS:
                 return
             self._open.popitem(last=False)
+            statement.counters.clear()
             if self._selection.matches(statement):
                 entry = _RankedStatement(statement.end, statement.database_id, statement)
                 if len(self._results) < self._limit:

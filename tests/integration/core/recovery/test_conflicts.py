@@ -359,8 +359,8 @@ def test_the_plan_shows_where_values_differ(site: ArchivedSite) -> None:
         body = f'{{"@class":"Person","age":1,"text":"{"ä" * 200}{word}{"z" * 200}"{types}}}'
         wrong = site.run(partial(site.write, [update(CY, body.encode())]))
     site.undo(wrong, dry_run=True)
-    new, old = (f"…{'ä' * 8}{word}{'z' * 16}…" for word in ("new", "old"))
-    assert format_planned_record(site.changes[0]).endswith(f"age: 1 (type l) -> 1, text: {new} -> {old}")
+    new, old = (f"…{'ä' * 16}{word}{'z' * 16}…" for word in ("new", "old"))
+    assert format_planned_record(site.changes[0]).endswith(f"age: 1 (LONG) -> 1 (INTEGER), text: {new} -> {old}")
 
 
 def test_undo_leaves_no_dangling_links_to_a_dropped_edge_class(site: ArchivedSite) -> None:

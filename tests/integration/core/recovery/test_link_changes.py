@@ -105,6 +105,7 @@ def test_history_shows_each_version(site: ArchivedSite) -> None:
     assert [(field.name, field.before, field.after) for field in versions[0].fields] == [
         ("in_Knows", '[…,"#7:1"]', "[…]")
     ]
+    assert [(field.before_text, field.after_text) for field in versions[0].fields] == [("[…,#7:1]", "[…]")]
     assert {field.name for field in versions[2].fields} == {"name", "age"}
     assert site.history(ADA).versions[0].body.encode() == site.read(ADA).body
 

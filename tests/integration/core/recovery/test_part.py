@@ -141,7 +141,7 @@ def test_a_wrong_update_is_a_conflict_and_the_condition_is_tested_on_the_snapsho
     options: dict[str, Any] = {"where": "age = 30 AND name <> 'Cy' -- not Cy", "on_conflict": "overwrite"}
     site.recover(point, "person", **options, dry_run=True)
     assert [(change.action, *change.fields) for change in site.changes][1:] == [
-        (RECORD_ACTION_OVERWRITE, FieldChange(name="age", before="0", after="30"))
+        (RECORD_ACTION_OVERWRITE, FieldChange(name="age", before="0", after="30", before_text="0", after_text="30"))
     ]
     assert site.recover(point, "person", **options) == PartReport(selected=2, overwritten=2, atomic=True)
     assert [site.read(rid)["age"] for rid in (ADA, BOB, CY)] == [30, 30, 0]

@@ -179,7 +179,7 @@ def test_search_results_do_not_depend_on_summaries(
 
     assert list_last_indexes() == [index for index in range(40, 1, -1) if index not in (9, 18, 27)]
     assert list_last_indexes(5) == [40, 39, 38, 37, 36]
-    assert list_last_indexes(user="ann") == list_last_indexes(min_records=40, class_name="item") == [36]
+    assert list_last_indexes(user="ann") == list_last_indexes(min_records=10, class_name="item") == [36]
     assert list_last_indexes(period=HistoryPeriod(START_MS + 10_000, START_MS + 11_000)) == [36, 11, 10]
     assert list_last_indexes(database="other") == list_last_indexes(class_name="Other") == []
     assert list_statements(read_timeline(archive), StatementFilter(), 99)[-1].deleted == 1
@@ -187,7 +187,7 @@ def test_search_results_do_not_depend_on_summaries(
     [small] = find_statements(read_timeline(archive), {77}, is_selected=lambda change: not change.user)
     assert large
     assert small
-    assert (large.first, large.writes, large.updated, large.classes) == (ChangePosition(9, 0), 4, 40, {"Item": 40})
+    assert (large.first, large.writes, large.updated, large.classes) == (ChangePosition(9, 0), 4, 10, {"Item": 10})
     assert (small.user, small.records) == ("", 1)
     assert list_statements(read_timeline(archive), StatementFilter(), 5)[-1] == large
     assert (

@@ -114,12 +114,12 @@ def test_diff_shows_counts_schema_records_and_fields(repository: str, capsys: py
     )
     assert capsys.readouterr().out.splitlines() == [
         "~ #6:0 City",
-        '    size: 1 -> "\\u001b[2J"',
+        "    size: 1 -> \\u001b[2J",
         "- #6:1 City",
-        '    name: "Oslo"',
+        "    name: Oslo",
         "    size: 1",
         "+ #6:3 City",
-        '    name: "Lima"',
+        "    name: Lima",
         "+ class Street",
         "CLASS  BEFORE  AFTER  ADDED  REMOVED  CHANGED",
         "City        3      3      1        1        1",

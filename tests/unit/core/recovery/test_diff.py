@@ -145,7 +145,7 @@ def test_diff_and_recovery_agree_about_numbers(old: str, new: str, differs: bool
     before, after = (MemoryPointDatabase(build_definition({1: "A"}), [record]) for record in records)
     diff = DatabaseDiff(PointView(before), PointView(after))
     assert [len(record.list_fields()) for record in diff.iter_records()] == [1] * differs
-    assert len(list(compare_fields(records[0], records[1]))) == differs
+    assert len(list(compare_fields(records[0], records[1], diff.display_schema))) == differs
 
 
 def test_schema_changes_are_named_without_the_clusters_of_their_classes() -> None:

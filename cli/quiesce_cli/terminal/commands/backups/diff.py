@@ -9,6 +9,7 @@ from quiesce import models
 from quiesce.client import Client
 from quiesce.client.coordinator.snapshot_records import ServedDatabase
 from quiesce.errors import ArchiveNotCurrent, DatabasesDiffer
+from quiesce.records.schema import Schema
 from quiesce.sql.point_queries import PointView
 from quiesce.text import escape_to_single_line, format_amount
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
@@ -18,24 +19,25 @@ from quiesce_cli.terminal.clients import connect_coordinator
 from quiesce_cli.terminal.completion import complete_databases, complete_snapshots
 from quiesce_cli.terminal.encodings import NAME_OR_FILE
 from quiesce_cli.terminal.options import names_option
-from quiesce_cli.terminal.output import Column, Output, pass_output, truncate_cell
+from quiesce_cli.terminal.output import Column, Output, pass_output
+from quiesce_cli.terminal.part_recovery import format_field_change
 from quiesce_cli.terminal.source.options import add_point_options, add_source_options
 from quiesce_cli.terminal.source.point import OpenedPoint, Source, print_origin
 from quiesce_cli.terminal.source.routes import open_point
 from quiesce_cli.terminal.target import cluster_option, find_credentials, get_long_timeout_s, resolve_addresses
-from quiesce_core.records.differences import Difference
+from quiesce_core.records.display import ChangeTexts
 from quiesce_core.recovery.diff import (
     ChangeKind,
     DatabaseDiff,
     RecordDifference,
     classify_difference,
     field_to_json,
+    format_schema_values,
     open_current_state,
 )
 from quiesce_core.schema.security import describe_withheld_classes
 
 _SIGNS: dict[ChangeKind, str] = {"added": "+", "removed": "-", "changed": "~"}
-_MAX_VALUE_WIDTH = 80
 
 
 @click.command(name="diff")
@@ -138,7 +140,7 @@ def run_diff(
         # Iterate even if no records are printed, because this computes the counts for the summary.
         for difference in diff.iter_records():
             if records or fields:
-                _print_record(output, difference, with_fields=fields)
+                _print_record(output, difference, diff.display_schema, with_fields=fields)
 
     before_json = before.identify() | {"origin": before.origin}
     _print_summary(output, diff, {"database": database, "before": before_json, "after": after_json})
@@ -158,24 +160,21 @@ def _open_archived_state(client: Client, before: OpenedPoint) -> ServedDatabase:
     return connect_coordinator(addresses).snapshot_records.open_current(database, since)
 
 
-def _print_record(output: Output, difference: RecordDifference, *, with_fields: bool) -> None:
-    fields = difference.list_fields() if with_fields else []
+def _print_record(output: Output, difference: RecordDifference, schema: Schema, *, with_fields: bool) -> None:
     if output.structured:
         json_form = {"change": difference.change, "rid": str(difference.rid), "class": difference.class_name}
-        details = {"fields": list(map(field_to_json, fields))} if with_fields else {}
+        details = {"fields": list(map(field_to_json, difference.list_fields()))} if with_fields else {}
         output.print_document({"type": "record", **json_form, **details})
         return
     lines = [f"{_SIGNS[difference.change]} {difference.rid} {difference.class_name}"]
-    is_changed = difference.change == "changed"
-    lines += (f"    {_format_field(output, field, both_sides=is_changed)}" for field in fields)
+    for path, texts in difference.format_fields(schema) if with_fields else ():
+        lines.append(f"    {_format_field(output, path, texts, is_whole=difference.change != 'changed')}")
     output.print_text("\n".join(map(escape_to_single_line, lines)))
 
 
-def _format_field(output: Output, field: Difference, *, both_sides: bool = True) -> str:
-    texts = [text or "(nothing)" for text in (field.left, field.right) if both_sides or text is not None]
-    if output.output_format != "wide":
-        texts = [truncate_cell(text, _MAX_VALUE_WIDTH, "…") for text in texts]
-    return f"{field.path}: {' -> '.join(texts)}"
+def _format_field(output: Output, path: str, texts: ChangeTexts, *, is_whole: bool = False) -> str:
+    before, after = texts if output.output_format == "wide" else texts.shorten()
+    return format_field_change(path, before, after, is_whole=is_whole)
 
 
 def _print_summary(output: Output, diff: DatabaseDiff, sides: dict[str, Any]) -> None:
@@ -187,7 +186,7 @@ def _print_summary(output: Output, diff: DatabaseDiff, sides: dict[str, Any]) ->
     for difference in diff.schema:
         line = f"{_SIGNS[classify_difference(difference)]} {difference.kind} {difference.name}"
         if difference.path:
-            line += f": {_format_field(output, difference)}"
+            line += f": {_format_field(output, difference.path, format_schema_values(difference))}"
         output.print_text(escape_to_single_line(line))
 
     rows = [row for row in diff.counts.values() if row.differences or output.output_format == "wide"]

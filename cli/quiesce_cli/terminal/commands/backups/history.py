@@ -129,5 +129,5 @@ _VERSION_COLUMNS: list[Column[RecordVersion]] = [
     Column("position", format=ChangePosition.from_message, wide=True),
     Column("statement", lambda version: version.statement_id or None, format_statement_id),
     Column("user"),
-    Column("change", _describe_version),
+    Column("change", _describe_version, complete=True),
 ]

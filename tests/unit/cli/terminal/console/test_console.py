@@ -27,7 +27,6 @@ from quiesce.v1.databases_pb2 import Database
 from quiesce_cli.terminal.console import session as sessions
 from quiesce_cli.terminal.console.confirmation import is_destructive
 from quiesce_cli.terminal.console.display import (
-    format_cell,
     format_record,
     format_record_json,
     format_result_table,
@@ -38,6 +37,7 @@ from quiesce_cli.terminal.console.interpreter import Interpreter
 from quiesce_cli.terminal.console.prompt import find_next_keywords, is_input_complete, open_history
 from quiesce_cli.terminal.console.session import ConsoleSession
 from quiesce_cli.terminal.output import Output
+from quiesce_core.records.display import format_cell
 
 
 @pytest.mark.parametrize(
