@@ -30,6 +30,23 @@ from quiesce.v1 import standby_pb2
 from quiesce.v1 import users_pb2
 
 
+class AbandonUndoResponse(Model[recoveries_pb2.AbandonUndoResponse], message=recoveries_pb2.AbandonUndoResponse):
+    """The state in which an abandoned undo leaves its database. Its records may also be only partly reverted.
+
+    Attributes:
+        job_id: ``str``. The undo's latest job.
+        reopened_classes: ``list[str]``. The classes that were closed to writes.
+        remaining_changes: ``list[str]``. The first schema changes that the undo has not made, such as `restore index
+            Item.code`.
+        remaining_change_count: ``int``. The total number of these changes.
+    """
+
+    job_id: str
+    reopened_classes: list[str]
+    remaining_changes: list[str]
+    remaining_change_count: int
+
+
 class ApplyRetentionResponse(Model[retention_pb2.ApplyRetentionResponse], message=retention_pb2.ApplyRetentionResponse):
     """If the response would exceed 4 MiB, `decisions` is omitted, and if necessary also `refused` and `removed`.
 

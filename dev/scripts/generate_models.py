@@ -13,9 +13,9 @@ from quiesce.rpc.fields import FieldKind, ModelField, list_enum_words, list_mode
 
 # The messages that methods of the client return. The messages inside them get models, too.
 RESULTS = (
-    "ApplyRetentionResponse", "AuditEntry", "BackupCandidate", "CollectGarbageResponse", "GetHistoryResponse",
-    "ImportResponse", "JobProgress", "MemberList", "NextRun", "NodeStatus", "OtherSnapshots", "Policy",
-    "PolicyChange",
+    "AbandonUndoResponse", "ApplyRetentionResponse", "AuditEntry", "BackupCandidate", "CollectGarbageResponse",
+    "GetHistoryResponse", "ImportResponse", "JobProgress", "MemberList", "NextRun", "NodeStatus", "OtherSnapshots",
+    "Policy", "PolicyChange",
     "PromoteResponse", "ReadableSnapshot", "ReleaseSpaceResponse", "RepositoryStatus", "RequestRate", "RestoreProgress",
     "SnapshotDetails", "SnapshotExplanation", "SnapshotSummary", "Token", "UnpinSnapshotResponse", "UploadResponse",
     "User", "VerifyProgress",

@@ -3,12 +3,21 @@
 Both retry with a new view if a node fails before the statement has returned a row or changed a record.
 """
 
+import contextlib
 from collections.abc import Generator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from quiesce.errors import DefinitionOutdated, InvalidRequest, QuiesceError, note_interrupt
-from quiesce.records import PropertyViolation
+from quiesce.errors import (
+    ClassClosedForUndo,
+    DefinitionOutdated,
+    InvalidRequest,
+    QuiesceError,
+    UnknownRecord,
+    UnknownRecordCluster,
+    note_interrupt,
+)
+from quiesce.records import RID, PropertyViolation, expect
 from quiesce.sql.database_access import MAX_ATTEMPTS, UNCERTAIN_SCHEMA_CHANGE, DatabaseAccess, retry_on_lost_view
 from quiesce.sql.expressions.aggregates import AGGREGATE_NAMES
 from quiesce.sql.expressions.functions import get_builtin_function
@@ -131,7 +140,20 @@ def run_command(database: DatabaseAccess, statement: object) -> StatementResult:
         statement_ids = (progress.statement_id,) if progress.batches else ()
         return replace(result, batches=progress.batches, statement_ids=statement_ids)
 
+    try:
+        return retry_on_lost_view(database, run_attempt)
+    except ClassClosedForUndo as error:
+        # A write that the nodes have refused was already retried until its timeout.
+        if error.is_remote:
+            raise
+        _wait_until_open(database, int(error.fields["cluster"]))
     return retry_on_lost_view(database, run_attempt)
+
+
+def _wait_until_open(database: DatabaseAccess, cluster: int) -> None:
+    """Wait as long as a write would, by sending one that changes nothing. Raises ClassClosedForUndo at its timeout."""
+    with contextlib.suppress(UnknownRecord, UnknownRecordCluster):
+        database.write_records([], statement_id=0, expectations=[expect(RID(cluster, 0))])
 
 
 def execute_write_statement(

@@ -124,9 +124,19 @@ def test_client_retries_a_write_until_the_class_is_reopened(site: ArchivedSite) 
     assert [record["name"] for record in site.read_all().values() if "name" in record].count("Di") == 1
 
 
-def reopen_at_second_write(site: ArchivedSite) -> None:
+def test_upsert_waits_for_the_index_of_a_closed_class(site: ArchivedSite) -> None:
+    with_index = remove_counters(site.schema.definition)
+    with_index.indexes[0].ClearField("id")
+    site.sql("DROP INDEX Person.name")
+    close_person(site)
+    reopen_at_second_write(site, definition=with_index)
+    site.sql("UPDATE Person SET age = 1 UPSERT WHERE name = 'Bob'")
+    assert read_ages(site) == [30, 1, 30]
+
+
+def reopen_at_second_write(site: ArchivedSite, definition: Database | None = None) -> None:
     set_time_and_user = site.cluster.log.before_apply
-    step = {"database": NAME, "expected_definition": remove_counters(site.schema.definition)}
+    step = {"database": NAME, "expected_definition": remove_counters(site.schema.definition), "definition": definition}
     write_count = 0
 
     def count_write(command) -> None:
