@@ -17,6 +17,7 @@ from quiesce.v1.records_pb2 import WriteRequest
 from quiesce_core.base.leases import LEARNER_BACKUP_LEVEL
 from quiesce_core.recovery.undo_ids import UNDO_LEVEL, UNDO_MARKER_LEVEL
 from quiesce_core.schema.grants import GRANT_LEVEL
+from quiesce_core.schema.updates import CHANGED_FIELDS_LEVEL
 
 # The highest level that this version supports. Raise it together with the first command, field or rule that needs it.
 LEVEL = 6
@@ -99,6 +100,11 @@ def can_back_up_learners(cluster_level: ClusterLevel) -> bool:
 def has_strict_values(cluster_level: ClusterLevel) -> bool:
     """Return whether all members refuse values that a regexp cannot check, and can apply `Command.zone_offsets`."""
     return cluster_level.level >= _STRICT_VALUES_LEVEL
+
+
+def checks_only_changes(cluster_level: ClusterLevel) -> bool:
+    """Return whether all members check an update only in the fields that it changes."""
+    return cluster_level.level >= CHANGED_FIELDS_LEVEL
 
 
 def guards_security_classes(cluster_level: ClusterLevel) -> bool:

@@ -27,6 +27,7 @@ from quiesce_core.recovery.writer import LiveDatabase
 from quiesce_core.schema.bodies import validate_and_read_class, validate_strictly_and_read_class
 from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.schema.constraints import check_constraints, check_read_only_unchanged
+from quiesce_core.schema.updates import CHANGED_FIELDS_LEVEL, check_changed_values, inherits_invalid_keys
 
 # A placeholder for the record id at the end of a non-unique index key. Only its length matters here.
 _RID_BYTES = bytes(10)
@@ -49,6 +50,8 @@ class DraftChecker:
         self._schema = schema
         self._attempt = attempt
         self._refused_claims: set[tuple[RID, str]] = set()
+        # Whether the nodes check an update only in the fields that it changes.
+        self._checks_only_changes = False
 
     async def check_changes(self) -> None:
         """Check each drafted record against its class, and then check that no unique key would be duplicated.
@@ -56,6 +59,8 @@ class DraftChecker:
         Raises:
             IndexNotBuilt: a unique index is being built, so its keys cannot be checked yet.
         """
+        members = await self._live.client.admin.members()
+        self._checks_only_changes = members.proto.level.level >= CHANGED_FIELDS_LEVEL
         for changes in self._sheet.read_changes():
             self._attempt.report_progress("check")
             for change in changes:
@@ -108,7 +113,11 @@ class DraftChecker:
         try:
             values = plan.read_fields(vertex.encode(None))[1]
             zone = measure_zone_offsets(self._schema.time_zone_name)
-            check_constraints(plan.constraints, values, plan.field_positions, zone)
+            if before is not None and self._checks_only_changes:
+                old_values = plan.read_fields(before.body)[1]
+                check_changed_values(plan.constraints, old_values, values, plan.field_positions, zone)
+            else:
+                check_constraints(plan.constraints, values, plan.field_positions, zone)
         except ConstraintViolated as error:
             detail = "property `{property}` needs its edges in the same write, but the recovery takes several writes"
             self._add_obstacle(after.rid, detail.format_map(error.fields))
@@ -198,7 +207,9 @@ class DraftChecker:
         try:
             class_name = validate_strictly_and_read_class(after.body, "")
         except InvalidDocument:
-            return "it has an invalid reserved key, such as @fieldTypes, which only older versions accepted"
+            if before is None or not self._checks_only_changes or not inherits_invalid_keys(after.body, before.body):
+                return "it has an invalid reserved key, such as @fieldTypes, which only older versions accepted"
+            class_name = validate_and_read_class(after.body, "")
         cluster_class_name = "" if plan is None else plan.name
         matches_cluster = to_lower_case(class_name or "") == to_lower_case(cluster_class_name)
         if not matches_cluster and (before is None or class_name != validate_and_read_class(before.body, "")):
@@ -226,7 +237,9 @@ class DraftChecker:
         new_values = None if after is None else class_rules.read_fields(after.body)[1]
 
         try:
-            if new_values is not None:
+            if new_values is not None and old_values is not None and self._checks_only_changes:
+                check_changed_values(class_rules.constraints, old_values, new_values, positions, zone)
+            elif new_values is not None:
                 check_constraints(class_rules.constraints, new_values, positions, zone)
             if new_values is not None and old_values is not None:
                 check_read_only_unchanged(class_rules.constraints, old_values, new_values, positions, zone)

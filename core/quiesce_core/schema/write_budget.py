@@ -51,6 +51,9 @@ _COMPARED_VALUE = 1_000
 _LONG_NUMBER = b"0" * 64
 _LONG_NUMBER_PART = 4_000
 _RESPELLING_FACTOR = 3
+# A recheck builds two errors, and decodes each collection up to three times.
+_RECHECK = 40_000
+_RECHECK_FACTOR = 9
 _KEY = 3_500
 _KEY_FIELD = 1_000
 # A surcharge, because composite keys have no precompiled encoder.
@@ -170,6 +173,10 @@ class WriteBudget:
             detail = "it is read-only, and too large to compare item by item. Send its stored JSON unchanged"
             raise InvalidDocument(where=f"property `{name}`", detail=detail)
         self._pay(price)
+
+    def pay_for_recheck(self, texts: bytes) -> None:
+        """Pay for finding out whether an invalid value is only another spelling of the stored one."""
+        self._pay(_RECHECK + _price_values(texts) * _RECHECK_FACTOR)
 
     def pay_for_comparison(self, values: int) -> None:
         """Pay for listing the changed fields in the change log. That has its own limit, so this never raises."""

@@ -256,6 +256,7 @@ def _apply_write_command(working: WorkingState, command: Command, position: Comm
             outcome.write,
             budget=budget,
             strict_values=strict_values,
+            checks_only_changes=levels.checks_only_changes(working.state.level),
             zone=unpack_zone_offsets(command.zone_offsets.get(schema.time_zone_name)) if command.zone_offsets else None,
             closes_security=command.closes_security,
             closed_by_undo=closed_by_undo,

@@ -46,6 +46,7 @@ from quiesce.v1.records_pb2 import (
 from quiesce_core._native import UneditableBody, created_records, doubtful_bodies, stored_records
 from quiesce_core.schema.bodies import validate_and_read_class, validate_strictly_and_read_class
 from quiesce_core.schema.compiled_schema import ClassPlan, CompiledSchema
+from quiesce_core.schema.updates import inherits_invalid_keys
 from quiesce_core.schema.write_budget import WriteBudget
 from quiesce_node.state.working import WriteSet
 from quiesce_node.state.writes.draft import WriteDraft
@@ -69,6 +70,7 @@ def apply_write_request(
     *,
     budget: WriteBudget,
     strict_values: bool,
+    checks_only_changes: bool,
     closes_security: bool,
     closed_by_undo: frozenset[int],
     zone: ZoneOffsets | None,
@@ -79,6 +81,7 @@ def apply_write_request(
     `encoded` is the serialized request, which the native fast path reads. All work is charged to `budget`.
     `strict_values` enables the rules of `levels.has_strict_values`, and `closes_security` refuses the security classes.
     `closed_by_undo` are the record clusters that an undo has closed to this write.
+    With `checks_only_changes`, an update may keep invalid values in the fields that it does not change.
     `zone` is the database's time zone as the leader has logged it, or None if DATEs count as plain times.
 
     Raises:
@@ -100,6 +103,7 @@ def apply_write_request(
         log_index,
         budget,
         strict_values=strict_values,
+        checks_only_changes=checks_only_changes,
         closes_security=closes_security,
         closed_by_undo=closed_by_undo,
         zone=zone,
@@ -461,7 +465,15 @@ class _WriteApplier:
 
         if kind == _DOCUMENT:
             location = format_rid(cluster, position)
-            class_name = validate_strictly_and_read_class(body, location)
+            try:
+                class_name = validate_strictly_and_read_class(body, location)
+            except InvalidDocument:
+                if not self.draft.checks_only_changes:
+                    raise
+                class_name = validate_and_read_class(body, location)
+                self.budget.pay_for_field_comparison(body + old_body)
+                if not inherits_invalid_keys(body, old_body):
+                    raise
             plan = self.draft.get_cluster_plan(cluster)
             if not _is_same_class(class_name, plan):
                 # A class that does not match the record cluster is accepted only if the record already had it.

@@ -4,12 +4,20 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from quiesce.date_keys import ZoneOffsets, has_twin_keys, list_twins
-from quiesce.errors import DatabaseImporting, InvalidRequest, StaleVersion, UnknownRecord, UnknownRecordCluster
+from quiesce.errors import (
+    DatabaseImporting,
+    InvalidDocument,
+    InvalidRequest,
+    StaleVersion,
+    UnknownRecord,
+    UnknownRecordCluster,
+)
 from quiesce.indexing import IndexPlan, build_index_entries
 from quiesce.records.undo_marker import build_closed_error
 from quiesce_core.schema.compiled_schema import ClassPlan, CompiledSchema
 from quiesce_core.schema.constraints import Constraint, check_constraints, check_read_only_unchanged
 from quiesce_core.schema.security import NOTHING_CLOSED
+from quiesce_core.schema.updates import check_changed_values
 from quiesce_core.schema.write_budget import WriteBudget
 from quiesce_node.state.index_changes import IndexChanges
 from quiesce_node.state.working import WriteSet
@@ -29,6 +37,7 @@ class WriteDraft:
         budget: WriteBudget,
         *,
         strict_values: bool,
+        checks_only_changes: bool,
         closes_security: bool,
         closed_by_undo: frozenset[int],
         zone: ZoneOffsets | None,
@@ -37,6 +46,7 @@ class WriteDraft:
         self.schema = schema
         self.budget = budget
         self.strict_values = strict_values
+        self.checks_only_changes = checks_only_changes
         # The security classes that this write must not touch. An import of a new database may write to them.
         self.closed_classes = schema.security if closes_security and not schema.importing else NOTHING_CLOSED
         self._closed_by_undo = closed_by_undo
@@ -122,7 +132,12 @@ class WriteDraft:
         if not constraints:
             return
         self.budget.pay_for_constraints(plan.prices, values)
-        check_constraints(constraints, values, plan.field_positions, self._zone)
+        if old_values is not None and self.checks_only_changes:
+            check_changed_values(
+                constraints, old_values, values, plan.field_positions, self._zone, self.budget.pay_for_recheck
+            )
+        else:
+            check_constraints(constraints, values, plan.field_positions, self._zone)
         if old_values is not None:
             check_read_only_unchanged(
                 constraints, old_values, values, plan.field_positions, self._zone, self.budget.pay_for_respelling
@@ -168,7 +183,15 @@ class WriteDraft:
         if old_values is not None:
             self.budget.pay_for_keys(plan.prices, old_values, location, stored_before=True)
         if new_values is not None:
-            self.budget.pay_for_keys(plan.prices, new_values, location, stored_before=stored_before)
+            try:
+                self.budget.pay_for_keys(plan.prices, new_values, location, stored_before=stored_before)
+            except InvalidDocument:
+                # An import can store more keys than a write may add.
+                positions = [field_positions[name] for index in plan.indexes for name in index.names]
+                keeps_keys = old_values is not None and all(old_values[i] == new_values[i] for i in positions)
+                if not (self.checks_only_changes and keeps_keys):
+                    raise
+                self.budget.pay_for_keys(plan.prices, new_values, location, stored_before=True)
         for index in plan.indexes:
             old_keys = (
                 [] if old_values is None else build_index_entries(index, old_values, field_positions, rid, location)
