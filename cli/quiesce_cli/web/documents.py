@@ -8,6 +8,7 @@ property types, updating a vertex keeps its edges, and deleting a vertex deletes
 
 from collections import Counter
 from collections.abc import Sequence
+from dataclasses import replace
 from datetime import UTC, tzinfo
 from http import HTTPStatus
 from typing import Any
@@ -28,11 +29,14 @@ from quiesce.sql.scripts import ScriptStep, check_script, run_as_transaction, ru
 from quiesce.sql.syntax import (
     Begin,
     Commit,
+    Comparator,
+    Comparison,
     Delete,
     Field,
     Insert,
     Let,
     Literal,
+    MergeContent,
     RecordTarget,
     ReplaceContent,
     Return,
@@ -101,15 +105,23 @@ async def update_document(request: WebRequest) -> Response:
     if expected_version is None and request.method == "PATCH":
         expected_version = 0
     is_partial = request.method == "PATCH" or request.options.get("updateMode") == "partial"
-    clause = "MERGE" if is_partial else "CONTENT"
 
     # Start over if another client changes the record between our read and our update.
     while True:
         stored = await _read_record(request, rid, expected_version)
-        _check_same_class(submitted, stored)
-        submitted.restore_unchanged_fields(stored)
-        if await _run_if_unchanged(request, f"UPDATE {rid} {clause} :document", stored.version, submitted.document):
+        if await _run_if_unchanged(request, _build_update(submitted, stored, is_partial=is_partial), stored.version):
             return _build_record_response(await _read_record(request, rid))
+
+
+def _build_update(submitted: SubmittedDocument, stored: RecordRow, *, is_partial: bool) -> Update:
+    """Return the statement that assigns the submitted fields, except those that the client sent back unchanged."""
+    _check_same_class(submitted, stored)
+    unchanged_names = submitted.restore_unchanged_fields(stored)
+    target = RecordTarget((stored.rid,))
+    if not is_partial:
+        return Update(target, (ReplaceContent(Literal(submitted.document), unchanged_names),))
+    changed_fields = {name: value for name, value in submitted.document.items() if name not in unchanged_names}
+    return Update(target, (MergeContent(Literal(changed_fields)),))
 
 
 def _check_same_class(submitted: SubmittedDocument, stored: RecordRow) -> None:
@@ -126,8 +138,8 @@ async def delete_document(request: WebRequest) -> Response:
     schema = Schema(await request.session.client.raw.get_definition(request.session.database))
     while True:
         stored = await _read_record(request, rid, expected_version)
-        keyword = _get_graph_kind(stored, schema) or "FROM"
-        if await _run_if_unchanged(request, f"DELETE {keyword} {rid}", expected_version):
+        deletion = Delete(_get_graph_kind(stored, schema), RecordTarget((rid,)))
+        if await _run_if_unchanged(request, deletion, expected_version):
             return Response(None, HTTPStatus.NO_CONTENT)
 
 
@@ -159,18 +171,14 @@ async def _fetch_time_zone(request: WebRequest, document: Document) -> tzinfo:
     return Schema(await session.client.raw.get_definition(session.database)).time_zone
 
 
-async def _run_if_unchanged(
-    request: WebRequest, statement: str, version: int | None, document: Document | None = None
-) -> bool:
+async def _run_if_unchanged(request: WebRequest, statement: Update | Delete, version: int | None) -> bool:
     """Run a statement on one record, conditional on `version` if given. Return whether the record was changed."""
     session = request.session
-    named: dict[str, Any] = {} if document is None else {"document": document}
     if version is not None:
-        statement += " WHERE @version = :version"
-        named["version"] = version
+        statement = replace(statement, where=Comparison(Comparator.EQUAL, Field("@version"), Literal(version)))
 
     def run_statement(thread: StatementThread) -> int:
-        return execute_command(session.client.raw, thread, session.database, statement, named_values=named).count
+        return execute_command(session.client.raw, thread, session.database, statement).count
 
     request.changed = await request.run_in_thread(run_statement) > 0
     return request.changed
@@ -304,11 +312,8 @@ def _plan_record_operation(kind: str, submitted: SubmittedDocument) -> list[Scri
             raise StaleVersion(rid=rid, actual=stored.version, expected=submitted.version)
         if kind == "d":
             return Delete(_get_graph_kind(stored, schema), target)
-        _check_same_class(submitted, stored)
         submitted.set_time_zone(schema.time_zone)
-        # JSON loses milliseconds and some types, so keep the stored value of each field that the client did not edit.
-        submitted.restore_unchanged_fields(stored)
-        return Update(target, (ReplaceContent(Literal(submitted.document)),))
+        return _build_update(submitted, stored, is_partial=False)
 
     read_record = Let(_RECORD_VARIABLE, Select(target=target))
     # The transaction makes the version check and the write atomic.

@@ -172,16 +172,20 @@ class SubmittedDocument:
         """Interpret the date strings that `@fieldTypes` declares as local times in `zone`, the database's time zone."""
         self.document = _localize_time_strings(self.document, self._submitted_json, zone)
 
-    def restore_unchanged_fields(self, stored: RecordRow) -> None:
-        """Keep the stored value of every field that the client sent back unchanged.
+    def restore_unchanged_fields(self, stored: RecordRow) -> frozenset[str]:
+        """Keep the stored value of every field that the client sent back unchanged, and return the names of these.
 
         The JSON format loses milliseconds and some type information. Without this step, a client that edits one field
         and sends back the whole record would also alter other fields.
         """
         served = decode_submitted_json(encode_json(row_to_json(stored)), Any)
-        for name, value in stored.items():
-            if name in self._submitted_json and _is_unchanged_json(self._submitted_json[name], served[name]):
-                self.document[name] = value
+        unchanged_fields = {
+            name: value
+            for name, value in stored.items()
+            if name in self._submitted_json and _is_unchanged_json(self._submitted_json[name], served[name])
+        }
+        self.document.update(unchanged_fields)
+        return frozenset(unchanged_fields)
 
 
 def parse_version(text: str) -> int | None:

@@ -282,7 +282,7 @@ class AsyncDatabase:
             >>> shop.change(ada.rid, lambda person: {**person, "born": 1816})["born"]
             1816
         """
-        change = RecordChange(self._value_rules, rid, function, self._raw.resolve_timeout(timeout))
+        change = RecordChange(ValueRules(self._raw, self.name), rid, function, self._raw.resolve_timeout(timeout))
         while change.record is None:
             document = await change.read_document()
             await change.write_if_unchanged(change.function(document))

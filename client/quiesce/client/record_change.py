@@ -19,7 +19,8 @@ from quiesce.errors import (
     StaleVersion,
     UnknownRecord,
 )
-from quiesce.records import RID, Document, Record, arguments, encode_document, update
+from quiesce.records import RID, Document, Record, arguments, update
+from quiesce.records.editing import BodyEditor, is_same_field
 from quiesce.records.record import check_read_version, remove_assigned_keys
 from quiesce.v1.records_pb2 import Operation
 
@@ -119,10 +120,10 @@ class RecordChange:
         """
         if self._base_record is None:
             raise AssertionError
-        old_body = encode_document(self._base_record.document())
+        old_fields = remove_assigned_keys(self._base_record)
         if new_fields is None:
             # The function received `_base_document`. If it edited that in place, the edits would be silently lost.
-            if encode_document(self._base_document) != old_body:
+            if not _has_same_fields(old_fields, self._base_document):
                 raise InvalidRequest(
                     detail="`function` modified the document but returned None. Return the document to save the changes"
                 )
@@ -139,11 +140,12 @@ class RecordChange:
         check_read_version(new_fields, self._rid, self._base_record.version)
         if "@class" in self._base_record:
             new_fields = {"@class": self._base_record["@class"], **new_fields}
-        body = encode_document(remove_assigned_keys(new_fields), where=str(self._rid))
-        if body == old_body:
+        new_fields = remove_assigned_keys(new_fields)
+        if _has_same_fields(old_fields, new_fields):
             self.record = self._base_record
             return
 
+        body = BodyEditor(self._base_record.body).encode_changed(old_fields, new_fields, self._rid)
         self._check_time_after_conflict()
         operation = update(self._rid, body, expected_version=self._base_record.version)
         try:
@@ -177,7 +179,7 @@ class RecordChange:
             return current
         # Another client has changed the record since. Do not return its values, such as a counter, as our own result.
         kept_fields = {name: value for name, value in omitted_fields.items() if name in current}
-        body = encode_document(written.document() | kept_fields)
+        body = BodyEditor(written.body).encode_with(kept_fields)
         return Record.from_body(self._rid, written.version, written.kind, body)
 
     def _check_remaining_s(self) -> float:
@@ -199,3 +201,9 @@ class RecordChange:
                 actual=self._conflict.fields["actual"],
                 expected=self._conflict.fields["expected"],
             )
+
+
+def _has_same_fields(old: Mapping[str, Any], new: Mapping[str, Any]) -> bool:
+    """Return whether two documents have the same fields in the same order. `@class` may be at any position."""
+    has_same_names = list({"@class": None, **old}) == list({"@class": None, **new})
+    return has_same_names and all(is_same_field(old.get(name), value) for name, value in new.items())

@@ -32,6 +32,7 @@ from quiesce.records.schema import Schema
 from quiesce.rpc.method import Idempotency
 from quiesce.sql.known_definitions import KnownDefinition
 from quiesce.sql.times import contains_time
+from quiesce.v1 import records_pb2
 from quiesce.v1.databases_pb2 import Database
 from quiesce.v1.records_pb2 import Operation
 
@@ -42,6 +43,8 @@ if TYPE_CHECKING:
 _WITHOUT_RULES = KnownDefinition(Database())
 # The least time that is left for a request after an earlier one of the same call. It then fails with its own timeout.
 _MIN_TIMEOUT_S = 0.001
+# A read of up to this many records is probably the first half of a read-modify-write.
+_MAX_REMEMBERED_RECORDS = 4
 
 
 class ValueRules:
@@ -50,6 +53,8 @@ class ValueRules:
     def __init__(self, raw: AsyncRawClient, database: str) -> None:
         self._raw = raw
         self.name = database
+        # The records of the last small read. An update of them can compare its values without reading them again.
+        self._last_read: Sequence[records_pb2.Record] = ()
 
     async def get(
         self, ids: Iterable[RID | str], timeout_s: float, *, stale: bool = False, min_index: int = 0
@@ -57,6 +62,8 @@ class ValueRules:
         """Read records by id."""
         response = await self._raw.get(self.name, ids, stale=stale, min_index=min_index, timeout_s=timeout_s)
         result = GetResult.from_records(response.index, map(Record.from_proto, response.records))
+        if len(result) <= _MAX_REMEMBERED_RECORDS:
+            self._last_read = response.records
         if digest := response.value_rules_digest:
             await self.restore_dates(digest, result.values(), timeout_s, stale=stale, min_index=min_index)
         return result
@@ -107,7 +114,16 @@ class ValueRules:
         from quiesce.sql.writes.completion import WriteCompletion
 
         completion = WriteCompletion(known.schema, operations, incomplete)
-        return completion.finish(await self._read_records(completion.needed_rids, deadline_s))
+        remembered = self._recall_records(operations) if completion.needed_rids else {}
+        missing_rids = [rid for rid in completion.needed_rids if rid not in remembered]
+        return completion.finish([*remembered.values(), *await self._read_records(missing_rids, deadline_s)])
+
+    def _recall_records(self, operations: Sequence[Operation]) -> dict[RID, RawRecord]:
+        """Return the records of the last read that an update expects at the version that was read."""
+        updates = (operation.update for operation in operations if operation.update.HasField("expected_version"))
+        expected = {(update.cluster, update.position, update.expected_version) for update in updates}
+        records = map(RawRecord.from_proto, self._last_read)
+        return {record.rid: record for record in records if (*record.rid.parts, record.version) in expected}
 
     async def _read_records(self, rids: Sequence[RID], deadline_s: float) -> list[RawRecord]:
         if not rids:

@@ -1,15 +1,17 @@
 """Reads and replaces single fields of a body. The other fields are not decoded, and keep their exact text."""
 
 import functools
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Any
 
 import msgspec
 
+from quiesce.errors import InvalidDocument
 from quiesce.records.decoding import MAX_FIELD_TYPES_BYTES, choose_field_decoder, decode_document, split_document
-from quiesce.records.encoding import encode_document
+from quiesce.records.encoding import encode_columns, encode_document
 from quiesce.records.shapes import SHAPE_SEPARATOR, parse_field_types
 from quiesce.records.temporary_ids import keep_temporary_links
+from quiesce.records.types import Document
 
 _encode_json = msgspec.json.Encoder().encode
 
@@ -40,13 +42,33 @@ class BodyEditor:
         Raises:
             InvalidDocument: a value cannot be encoded.
         """
-        encoded = encode_document(values)
+        return self._encode({**dict.fromkeys(first_names), **self.fields, **values}, values, "the write")
+
+    def encode_assigned(self, document: Mapping[str, Any], assigned_names: Container[str], where: str) -> bytes:
+        """Return the body of `document`, in which each field that was not assigned has its stored text and type.
+
+        Raises:
+            InvalidDocument: a new value cannot be encoded. The error refers to the record as `where`.
+        """
+        values = {name: value for name, value in document.items() if name in assigned_names or name not in self.fields}
+        return self._encode(document, values, where)
+
+    def encode_changed(self, old: Mapping[str, Any], new: Mapping[str, Any], where: str) -> bytes:
+        """Like `encode_assigned`, for the fields of `new` that differ from `old`, which was decoded from the body."""
+        changed_names = {name for name, value in new.items() if name not in old or not is_same_field(old[name], value)}
+        return self.encode_assigned(new, changed_names, where)
+
+    def _encode(self, names: Iterable[str], values: Mapping[str, Any], where: str) -> bytes:
+        """Return a body with the fields `names`. Those that are not in `values` are copied."""
+        encoded = encode_document(values, where=where)
         new_fields = split_document(encoded)
         if b":-" in encoded:
             for name in values.keys() & self.fields.keys():
                 new_fields[name] = msgspec.Raw(keep_temporary_links(bytes(self.fields[name]), bytes(new_fields[name])))
         new_types = bytes(new_fields.pop("@fieldTypes", b""))
-        fields: dict[str, Any] = {**dict.fromkeys(first_names), **self.fields, **new_fields}
+        texts = self.fields | new_fields
+        # The encoder omits a `@class` that is None.
+        fields: dict[str, Any] = {name: texts[name] for name in names if name in texts}
         is_short = len(self._field_types) + len(new_types) <= MAX_FIELD_TYPES_BYTES
         merge = _merge_cached_field_types if is_short else _merge_field_types
         if field_types := merge(tuple(fields), self._field_types, tuple(values), new_types):
@@ -72,6 +94,17 @@ class BodyTemplate:
         if self._field_types:
             fields["@fieldTypes"] = self._field_types
         return _encode_json(fields)
+
+
+def is_same_field(left: Any, right: Any) -> bool:
+    """Return whether two values would be stored alike. Unlike `==`, this tells 1 from True, `Long(1)` and 1.0."""
+    if left is right:
+        return True
+    try:
+        return encode_columns({"value": left}, where="") == encode_columns({"value": right}, where="")
+    except InvalidDocument, RecursionError:
+        # Other clients can store values that this client cannot encode.
+        return type(left) in (dict, list, Document) and type(left) is type(right) and left == right
 
 
 def _merge_field_types(names: tuple[str, ...], old_json: bytes, new_names: tuple[str, ...], new_json: bytes) -> str:

@@ -40,11 +40,15 @@ class RecordWrite(NamedTuple):
     expected_body: bytes = b""
 
     @classmethod
-    def store(cls, record: RecordRow, document: Document, *, unsafe: bool = False) -> RecordWrite:
-        """Return a write that replaces a record's content with `document`. Raises InvalidDocument."""
-        is_new = record.rid.position < 0
-        body = encode_document(document, where="a new record" if is_new else str(record.rid))
-        return cls(record.rid, record.version, body, unsafe=unsafe, read_fields=None if is_new else record.document)
+    def create(cls, record: RecordRow) -> RecordWrite:
+        """Return the write that stores a new record. Raises InvalidDocument."""
+        return cls(record.rid, record.version, encode_document(record.document, where="a new record"))
+
+    @classmethod
+    def update(cls, record: RecordRow, body: bytes, *, unsafe: bool = False) -> RecordWrite:
+        """Return the write that replaces a record's body."""
+        read_fields = None if record.rid.position < 0 else record.document
+        return cls(record.rid, record.version, body, unsafe=unsafe, read_fields=read_fields)
 
     @classmethod
     def delete(cls, record: RecordRow, *, unsafe: bool = False) -> RecordWrite:

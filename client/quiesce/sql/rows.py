@@ -93,6 +93,8 @@ class RecordRow(SqlRow):
     variables: Mapping[str, Any] | None = None
     # If set, the application receives the values of DATE properties as dates. The engine keeps them as times.
     schema: Schema | None = None
+    # The stored body. Only an UPDATE keeps it, because the memory limits of a query count a record once.
+    body: bytes | None = None
 
     @classmethod
     def from_record(cls, record: RawRecord, zone: tzinfo, schema: Schema | None = None) -> RecordRow:

@@ -401,6 +401,8 @@ class ReplaceContent:
     """UPDATE ... CONTENT: replaces the document of the record."""
 
     content: Expression
+    # Fields of `content` that keep their stored value instead, because an HTTP client has sent them back unchanged.
+    unchanged_names: frozenset[str] = frozenset()
 
 
 type UpdateAction = SetFields | Increment | RemoveFields | MergeContent | ReplaceContent

@@ -26,6 +26,7 @@ from quiesce.records import RID, RawRecord, encode_key
 from quiesce.records.schema import Schema
 from quiesce.records.temporary_ids import NO_TARGET, find_embedded_ids, replace_temporary_ids
 from quiesce.sql.database_access import UNORDERED_KEY, DatabaseAccess, DatabaseView, IndexPage, ScannedRecord
+from quiesce.sql.expressions.stored_values import RowDecoder
 from quiesce.sql.record_writes import RecordWrite
 from quiesce.sql.rows import ComputedRow, RecordRow
 from quiesce.sql.writes.staging import ANY_KEY, StagedRecord, WriteStager, decode_exact_json
@@ -286,8 +287,7 @@ class StagedTransaction:
             staged = self._changes.records.get(value.rid)
             if staged is None or staged.deleted:
                 return value
-            schema = self._changes.schema
-            return RecordRow.from_record(self._build_current_record(staged), schema.time_zone, schema)
+            return RowDecoder(self._changes.schema).decode_row(self._build_current_record(staged))
         if isinstance(value, ComputedRow):
             return replace(value, columns=self.refresh_value(value.columns))
         if isinstance(value, RID):

@@ -195,7 +195,7 @@ def diff_bodies(before: bytes, after: bytes, rid: str = "") -> Iterator[Differen
 
 
 def _differ_in_value(old: StoredField, new: StoredField) -> bool:
-    """Return whether two fields with different bytes really differ. They may not, because SQL re-encodes records."""
+    """Return whether two fields with different bytes really differ. They may not, if a client re-encoded one."""
     if _differ_as_json(old, new):
         return True
     return any(diff_bodies(_NO_FIELDS.encode_with({"value": old}), _NO_FIELDS.encode_with({"value": new})))
@@ -221,7 +221,7 @@ def _differ_as_json(old: StoredField, new: StoredField) -> bool:
 
 
 def _normalise_body(body: bytes) -> bytes:
-    """Re-encode a document the way this client and SQL do. For example, `1.0E3` becomes `1000.0`, with its type."""
+    """Re-encode a document the way this client does. For example, `1.0E3` becomes `1000.0`, with its type."""
     # Other clients can store values that this client cannot encode.
     with contextlib.suppress(InvalidDocument):
         return encode_columns(decode_document(body), where="a comparison")

@@ -71,10 +71,11 @@ class _CheckedProperty(NamedTuple):
 
 
 class RowDecoder:
-    """Decodes the records of one database, for one version of its schema."""
+    """Decodes the records of one database, for one version of its schema. `keeps_bodies` sets `RecordRow.body`."""
 
-    def __init__(self, schema: Schema) -> None:
+    def __init__(self, schema: Schema, *, keeps_bodies: bool = False) -> None:
         self._schema = schema
+        self._keeps_bodies = keeps_bodies
         self._properties_by_cluster: dict[int, dict[str, _CheckedProperty]] = {}
 
     def decode_row(self, record: ScannedRecord) -> RecordRow:
@@ -87,6 +88,8 @@ class RowDecoder:
         row = RecordRow.from_record(record, self._schema.time_zone, self._schema)
         if row.kind is not _DOCUMENT:
             return row
+        if self._keeps_bodies:
+            row.body = record.body
         document = row.document
         json_fields = None
         for name, declared in self._get_properties(record.rid.cluster).items():
@@ -178,6 +181,7 @@ class _LazyRow(RecordRow):
         self.size = len(self._body)
         self.variables = None
         self.schema = None
+        self.body = None
         self._decoder = decoder
         self._decoded: RecordRow | None = None
         self._field_types = b""
@@ -244,7 +248,7 @@ class _LazyRow(RecordRow):
     def __copy__(self) -> _LazyRow:
         # The default implementation would read `document`, which decodes the whole record.
         row = object.__new__(_LazyRow)
-        for name in (*_LazyRow.__slots__, "version", "kind", "size", "variables"):
+        for name in (*_LazyRow.__slots__, "version", "kind", "size", "variables", "body"):
             setattr(row, name, getattr(self, name))
         return row
 

@@ -206,9 +206,16 @@ type Batches = Iterator[list[SqlRow]]
 
 
 class QueryExecutor:
-    """Executes the queries of one statement, all on one view."""
+    """Executes the queries of one statement, all on one view. `keeps_bodies` is passed to the RowDecoder."""
 
-    def __init__(self, view: DatabaseView, limits: MemoryLimits | None = None, now_ms: int | None = None) -> None:
+    def __init__(
+        self,
+        view: DatabaseView,
+        limits: MemoryLimits | None = None,
+        now_ms: int | None = None,
+        *,
+        keeps_bodies: bool = False,
+    ) -> None:
         self._now_ms = read_clock_ms() if now_ms is None else now_ms
         self._view = view
         self._schema = view.schema
@@ -217,7 +224,7 @@ class QueryExecutor:
         self._meter = SizeMeter()
         self._regexes = RegexMatcher()
         self.links = LinkCache(view.get_batches, self._meter, view.schema)
-        self._decoder = RowDecoder(view.schema)
+        self._decoder = RowDecoder(view.schema, keeps_bodies=keeps_bodies)
 
     def build_context(self, node: Any) -> EvaluationContext:
         """Run the subqueries within a syntax node, and return the context for evaluating its expressions."""

@@ -9,8 +9,9 @@ from collections.abc import Container, Sequence
 
 import msgspec
 
-from quiesce.records import RawRecord, decode_document, encode_document
+from quiesce.records import RawRecord, decode_document
 from quiesce.records.decoding import split_document
+from quiesce.records.editing import BodyEditor
 from quiesce.records.schema import Schema
 from quiesce.sql import syntax
 from quiesce.sql.database_access import DatabaseView
@@ -127,7 +128,7 @@ def _expect_other_fields(write: RecordWrite, vertex: RawRecord, schema: Schema) 
             # An edge field that the statement changed stays in the body, so that the node rejects the write.
             if document.get(name) == links:
                 del document[name]
-        body = encode_document(document)
+        body = BodyEditor(body).encode_assigned(document, (), vertex.rid)
     return write._replace(body=body, expected_body=_remove_fields(vertex.body, edge_fields))
 
 

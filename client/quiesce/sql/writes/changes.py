@@ -15,6 +15,7 @@ from typing import NamedTuple, Self
 from quiesce.caching import cached_attribute
 from quiesce.errors import (
     BatchTooLarge,
+    ConstraintViolated,
     DuplicateKey,
     InvalidRequest,
     PartlyApplied,
@@ -23,7 +24,7 @@ from quiesce.errors import (
     UnfitValue,
     is_interrupt,
 )
-from quiesce.records import RID, Document, RecordKind
+from quiesce.records import RID, Document
 from quiesce.records.changes import generate_statement_id
 from quiesce.records.schema import Schema
 from quiesce.records.temporary_ids import NO_TARGET, allocate_temporary_id
@@ -52,17 +53,14 @@ from quiesce.sql.syntax import (
     get_returning,
 )
 from quiesce.sql.writes.busy_vertices import allow_edge_changes, depends_on_edges
-from quiesce.sql.writes.documents import build_new_document, build_updated_document
+from quiesce.sql.writes.documents import build_new_document
 from quiesce.sql.writes.graph import (
     RemovedLinks,
-    check_edges_kept,
-    check_ends_kept,
-    is_vertex,
     list_edge_links,
     plan_detachment,
-    targets_edge_field,
 )
 from quiesce.sql.writes.returning import ReturnedRows
+from quiesce.sql.writes.updates import explain_violation, prepare_update
 from quiesce.sql.writes.upserts import KeyConflicts, plan_upsert
 from quiesce.unicode import to_lower_case
 
@@ -71,6 +69,7 @@ BATCH_RECORDS = 500
 BATCH_BYTES = 4 << 20
 # The most edges that one write deletes from a vertex. The node may still reject it if the neighbors are large.
 MAX_DETACHED_EDGES = 4_000
+_DIRECT_TARGETS = (ClassTarget, ClusterTarget, RecordTarget)
 
 
 class StatementProgress:
@@ -106,7 +105,9 @@ class _StatementReader:
 
     def __init__(self, view: DatabaseView, statement: Update | Delete, now_ms: int) -> None:
         self.view = view
-        self.queries = QueryExecutor(view, now_ms=now_ms)
+        # A query as the target may sort its rows in memory, where their bodies would count twice.
+        keeps_bodies = isinstance(statement, Update) and isinstance(statement.target, _DIRECT_TARGETS)
+        self.queries = QueryExecutor(view, now_ms=now_ms, keeps_bodies=keeps_bodies)
         self._statement = statement
 
     @cached_attribute
@@ -131,7 +132,7 @@ class _StatementReader:
         """Return the ids of those records that belong to the target and match the condition."""
         if not records:
             return set()
-        if not isinstance(self._statement.target, ClassTarget | ClusterTarget | RecordTarget):
+        if not isinstance(self._statement.target, _DIRECT_TARGETS):
             # The target is a query, with conditions of its own.
             return {record.rid for record in records}.intersection(row.rid for row in self.find_matching_records())
         predicate = compile_condition(self._statement.where, self.context)
@@ -264,7 +265,7 @@ class WriteExecutor:
         if not documents:
             return []
         records = [RecordRow(allocate_temporary_id(cluster), 0, document) for document in documents]
-        writes = [RecordWrite.store(record, record.document) for record in records]
+        writes = list(map(RecordWrite.create, records))
         if by_class:
             writes = [
                 write._replace(class_name=record.class_name) for record, write in zip(records, writes, strict=True)
@@ -437,6 +438,8 @@ class WriteExecutor:
                 if not self._try_shrink_writes(batched, plan, len(chunk)):
                     raise
                 continue
+            except ConstraintViolated as error:
+                raise explain_violation(error, batched.statement, reader.view.schema) from None
 
             if batched.deletes_vertices:
                 # Remember the removed links, so that a recheck does not mistake them for another writer's changes.
@@ -479,7 +482,7 @@ class WriteExecutor:
         Raises:
             StaleVersion: a record no longer matches, and `must_match` is set.
         """
-        decoder = RowDecoder(reader.view.schema)
+        decoder = RowDecoder(reader.view.schema, keeps_bodies=isinstance(batched.statement, Update))
         matched = {record.rid: record for record in batch}
         records = [decoder.decode_row(record) for record in reader.view.get(list(matched))]
         changed = [
@@ -499,19 +502,7 @@ class WriteExecutor:
 
 def _plan_update(statement: Update, records: list[RecordRow], reader: _StatementReader) -> _BatchPlan:
     """Compute an UPDATE's writes. Once they reach BATCH_BYTES, the remaining records are deferred to the next write."""
-    schema = reader.view.schema
-
-    def build_write(record: RecordRow) -> RecordWrite:
-        if record.kind is RecordKind.BLOB:
-            raise UnfitValue(detail=f"cannot update {record.rid}: it is a blob, which has no fields")
-        document = build_updated_document(record, statement.changes, reader.context)
-        check_ends_kept(record, document, schema)
-        if is_vertex(record.rid, schema) and targets_edge_field(statement.changes, [record.document, document], schema):
-            # An ordinary write could not remove dangling links, and the node would put a removed field back.
-            check_edges_kept(record, document, reader.view)
-            return RecordWrite.store(record, document, unsafe=True)
-        return RecordWrite.store(record, document)
-
+    build_write = prepare_update(statement, records, reader.view, reader.context)
     writes: list[RecordWrite] = []
     size_bytes = 0
     for _, write in reader.queries.links.compute_for_each([records], build_write):

@@ -14,7 +14,7 @@ import msgspec
 from quiesce.errors import InvalidDocument, QuiesceError, StatementNotSupported, UnfitValue
 from quiesce.records import RID, Document, RawRecord, RecordKind
 from quiesce.records.dates import list_midnights
-from quiesce.records.editing import BodyEditor, BodyTemplate
+from quiesce.records.editing import BodyEditor, BodyTemplate, is_same_field
 from quiesce.records.schema import Schema
 from quiesce.records.screening import BodyPlan, IncompleteOperations
 from quiesce.sql.expressions.conversion import is_collection, to_hashable
@@ -34,14 +34,6 @@ def _is_container(_type_name: str, value: Any) -> bool:
     return isinstance(value, dict) or is_collection(value)
 
 
-def _encode_completed(editor: BodyEditor, values: dict[str, Any], plan: BodyPlan) -> bytes:
-    """Return the body with its converted values and defaults. If possible, keep the edit for similar bodies."""
-    body = editor.encode_with(values, plan.first_names)
-    if plan.keeps_texts and all(map(has_constant_default, plan.defaults)):
-        plan.template = BodyTemplate(body, editor.fields)
-    return body
-
-
 class _WaitingUpdate(NamedTuple):
     """An update that needs the stored record to convert some of its values."""
 
@@ -49,16 +41,16 @@ class _WaitingUpdate(NamedTuple):
     # A document with only the record's class, in which the converter looks up the properties.
     owner: Document
     editor: BodyEditor
-    converted: dict[str, Any]
+    # The values that a conversion would change or refuse.
     unconverted: dict[str, Any]
 
 
 class WriteCompletion:
     """The completion of one write, whose operations share one value of `sysdate()`.
 
-    An update also writes back the values that the caller has not touched, and these may not fit their type, such as a
-    DATE with a time of day. They must stay as they are. So if a conversion would change more than a value's type, the
-    caller must read the record: `finish` takes the records in `needed_rids`.
+    An update also writes back the values that the caller has not touched, and these may not have their property's type,
+    for example after that type has changed. They must stay as they are. So if a conversion would change a value or its
+    type, the caller must provide the stored record: `finish` takes the records in `needed_rids`.
 
     Raises:
         UnfitValue: a value cannot be converted to the type of its property.
@@ -90,11 +82,14 @@ class WriteCompletion:
                     stored_documents[record.rid] = record.document()
 
         def finish_updates() -> None:
-            for position, (rid, owner, editor, converted, unconverted) in self._waiting_updates.items():
+            for position, (rid, owner, editor, unconverted) in self._waiting_updates.items():
                 self._context.meter.computed_bytes = 0
                 stored = stored_documents.get(rid, Document())
-                for name, value in unconverted.items():
-                    converted[name] = self._convert_changes(owner, name, value, stored.get(name))
+                converted = {
+                    name: self._convert_changes(owner, name, value, stored.get(name))
+                    for name, value in unconverted.items()
+                    if not is_same_field(value, stored.get(name))
+                }
                 self._operations[position].update.body = editor.encode_with(converted)
 
         if self._waiting_updates:
@@ -116,7 +111,7 @@ class WriteCompletion:
             create = operation.create
             if plan is not None:
                 body = create.body
-                create.body = plan.template.fill(body) if plan.template else self._complete_new_body(body, plan)
+                create.body = plan.template.fill(body) if plan.template else self._complete_body(body, plan)
             if self._schema.time_zone_name == "UTC":
                 return
             if create.HasField("out_key"):
@@ -129,7 +124,7 @@ class WriteCompletion:
             free_key = operation.expect.free_key
             free_key.key = self._complete_key(free_key.index_name, free_key.key)
 
-    def _complete_new_body(self, body: bytes, plan: BodyPlan) -> bytes:
+    def _complete_body(self, body: bytes, plan: BodyPlan) -> bytes:
         editor = BodyEditor(body)
         owner = Document({"@class": plan.class_name})
         values = {name: self._converter.convert_field(owner, name, editor.decode_field(name)) for name in plan.names}
@@ -138,31 +133,36 @@ class WriteCompletion:
                 values[declared.name] = self._converter.compute_default(declared)
             except QuiesceError as error:
                 raise build_default_error(plan.class_name, declared, error) from None
-        return _encode_completed(editor, values, plan)
+        completed = editor.encode_with(values, plan.first_names)
+        if plan.keeps_texts and all(map(has_constant_default, plan.defaults)):
+            # Similar bodies can repeat this edit.
+            plan.template = BodyTemplate(completed, editor.fields)
+        return completed
 
     def _complete_update(self, position: int, update: Update, plan: BodyPlan) -> None:
-        if plan.template is not None:
-            update.body = plan.template.fill(update.body)
+        # An update without a version overwrites whatever is stored. Adding type codes to it is not worth a read.
+        only_adds_codes = plan.keeps_texts and not update.HasField("expected_version")
+        if only_adds_codes:
+            update.body = plan.template.fill(update.body) if plan.template else self._complete_body(update.body, plan)
             return
         editor = BodyEditor(update.body)
         owner = Document({"@class": plan.class_name})
-        converted = {}
         unconverted = {}
         for name in plan.names:
             value = editor.decode_field(name)
             with suppress(UnfitValue, StatementNotSupported):
-                if self._is_same_value(new_value := self._converter.convert_field(owner, name, value), value):
-                    converted[name] = new_value
+                if is_same_field(self._converter.convert_field(owner, name, value), value):
                     continue
             unconverted[name] = value
         if unconverted:
             rid = RID(update.cluster, update.position)
-            self._waiting_updates[position] = _WaitingUpdate(rid, owner, editor, converted, unconverted)
-        else:
-            update.body = _encode_completed(editor, converted, plan)
+            self._waiting_updates[position] = _WaitingUpdate(rid, owner, editor, unconverted)
 
     def _convert_changes(self, owner: Document, name: str, value: Any, stored_value: Any) -> Any:
-        """Convert the value of a field, except for the parts that its stored value already has."""
+        """Convert the new value of a field, except for the parts that its stored value already has."""
+        with suppress(UnfitValue, StatementNotSupported):
+            if self._is_same_value(converted := self._converter.convert_field(owner, name, value), value):
+                return converted
         if self._is_same_value(value, stored_value):
             return stored_value
         stored_scalars: set[tuple[str, Any]] = set()

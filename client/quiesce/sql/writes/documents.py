@@ -4,7 +4,7 @@ An unsupported form, such as a path into another record, raises an error instead
 """
 
 import copy
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from typing import Any
 
 from quiesce.errors import StatementNotSupported, UnfitValue
@@ -74,8 +74,10 @@ def build_new_document(
 
 def build_updated_document(
     record: RecordRow, changes: tuple[UpdateAction, ...], context: EvaluationContext
-) -> Document:
-    """Return a copy of a record's document with an UPDATE applied. Each change sees the result of the earlier ones.
+) -> tuple[Document, set[str]]:
+    """Return a copy of a record's document with an UPDATE applied, and the top-level fields that it has assigned.
+
+    Each change sees the result of the earlier ones.
 
     Raises:
         UnfitValue: a value cannot be converted to the type of its property, or a path does not exist.
@@ -83,8 +85,7 @@ def build_updated_document(
         StaleVersion: the map of CONTENT or MERGE was read from another version of the record.
     """
     document = copy.deepcopy(record.document)
-    _apply_changes(RecordRow(record.rid, record.version, document, record.kind), changes, context)
-    return document
+    return document, _apply_changes(RecordRow(record.rid, record.version, document, record.kind), changes, context)
 
 
 def build_upserted_document(
@@ -100,6 +101,23 @@ def build_upserted_document(
     return document
 
 
+def list_target_fields(changes: Iterable[UpdateAction]) -> list[str]:
+    """Return the top-level fields that SET, INCREMENT and REMOVE change, such as `tags` for `SET tags[0] = 1`."""
+    paths: list[Expression] = []
+    for change in changes:
+        if isinstance(change, SetFields | Increment):
+            paths += [assignment.path for assignment in change.assignments]
+        elif isinstance(change, RemoveFields):
+            paths += [path for path, _ in change.removals]
+    return list(map(_get_root_field, paths))
+
+
+def _get_root_field(path: Expression) -> str:
+    while isinstance(path, MemberAccess | Subscript):
+        path = path.base
+    return path.name if isinstance(path, Field) else ""
+
+
 class _UnsavedRecordRow(RecordRow):
     """A record that has no id yet. As in INSERT, `@rid` is null."""
 
@@ -107,10 +125,11 @@ class _UnsavedRecordRow(RecordRow):
         return default if name in ("@rid", "@this") else super().get(name, default)
 
 
-def _apply_changes(record: RecordRow, changes: tuple[UpdateAction, ...], context: EvaluationContext) -> None:
-    """Apply the clauses of an UPDATE, in order, to the record's document in place."""
+def _apply_changes(record: RecordRow, changes: tuple[UpdateAction, ...], context: EvaluationContext) -> set[str]:
+    """Apply the clauses of an UPDATE, in order, to the record's document in place. Return the assigned fields."""
     document = record.document
     editor = _DocumentEditor(document, record, context)
+    assigned_names = set(list_target_fields(changes))
     for change in changes:
         match change:
             case SetFields(assignments):
@@ -123,14 +142,18 @@ def _apply_changes(record: RecordRow, changes: tuple[UpdateAction, ...], context
                 for path, value in removals:
                     editor.remove(path, value)
             case MergeContent(content):
-                document.update(editor.evaluate_content(content))
-            case ReplaceContent(content):
                 fields = editor.evaluate_content(content)
+                assigned_names.update(fields)
+                document.update(fields)
+            case ReplaceContent(content, unchanged_names):
+                fields = editor.evaluate_content(content, unchanged_names)
                 # As in OrientDB, some fields survive CONTENT, such as the links between vertices and edges.
-                fields |= _select_preserved_fields(document, fields, context.schema)
+                preserved_fields = _select_preserved_fields(document, fields, context.schema)
+                assigned_names.update(fields.keys() - preserved_fields.keys() - unchanged_names)
                 for name in document.keys() - {"@class"}:
                     del document[name]
-                document.update(fields)
+                document.update(fields | preserved_fields)
+    return assigned_names
 
 
 def _select_preserved_fields(document: Document, content: Mapping[str, Any], schema: Schema) -> dict[str, Any]:
@@ -168,8 +191,8 @@ class _DocumentEditor:
     def _evaluate(self, expression: Expression) -> Any:
         return self._context.meter.count_value(compile_expression(expression, self._context)(self._row))
 
-    def evaluate_content(self, content: Expression) -> dict[str, Any]:
-        """Evaluate the argument of CONTENT or MERGE, and convert its fields to their property types."""
+    def evaluate_content(self, content: Expression, unchanged_names: Container[str] = ()) -> dict[str, Any]:
+        """Evaluate the argument of CONTENT or MERGE, and convert its changed fields to their property types."""
         fields = self._evaluate(content)
         if not isinstance(fields, Mapping):
             raise UnfitValue(detail=f"CONTENT and MERGE take a map, not `{to_text(fields)[:100]}`")
@@ -177,7 +200,7 @@ class _DocumentEditor:
         if isinstance(row, RecordRow) and row.rid.position >= 0:
             check_read_version(fields, row.rid, row.version)
         return {
-            name: self._converter.convert_field(self._document, name, value)
+            name: value if name in unchanged_names else self._converter.convert_field(self._document, name, value)
             for name, value in fields.items()
             if name not in _RECORD_ATTRIBUTES
         }

@@ -19,16 +19,8 @@ from quiesce.sql.database_access import DatabaseView
 from quiesce.sql.expressions.graph import can_hold_edges, find_edge_fields
 from quiesce.sql.record_writes import RecordWrite
 from quiesce.sql.rows import RecordRow
-from quiesce.sql.syntax import (
-    Expression,
-    Field,
-    Increment,
-    MemberAccess,
-    RemoveFields,
-    SetFields,
-    Subscript,
-    UpdateAction,
-)
+from quiesce.sql.syntax import UpdateAction
+from quiesce.sql.writes.documents import list_target_fields
 
 DIRECTIONS = ("out", "in")
 
@@ -100,19 +92,7 @@ def targets_edge_field(changes: Iterable[UpdateAction], vertices: Sequence[Docum
 
     CONTENT and MERGE are ignored, because their documents are often copies of a vertex that was read earlier.
     """
-    paths: list[Expression] = []
-    for change in changes:
-        if isinstance(change, SetFields | Increment):
-            paths += [assignment.path for assignment in change.assignments]
-        elif isinstance(change, RemoveFields):
-            paths += [path for path, _ in change.removals]
-    return any(is_edge_field(_get_root_field(path), vertices, schema) for path in paths)
-
-
-def _get_root_field(path: Expression) -> str:
-    while isinstance(path, MemberAccess | Subscript):
-        path = path.base
-    return path.name if isinstance(path, Field) else ""
+    return any(is_edge_field(name, vertices, schema) for name in list_target_fields(changes))
 
 
 def check_ends_kept(record: RecordRow, updated: Document, schema: Schema) -> None:

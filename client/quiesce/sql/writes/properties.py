@@ -138,7 +138,10 @@ class PropertyConverter:
 
     def _convert_to_item(self, value: Any, declared: PropertyDefinition) -> Any:
         if declared.type.upper().startswith("LINK"):
-            return self._convert_to_type(value, "LINK", "")
+            link = self._convert_to_type(value, "LINK", "")
+            if isinstance(link, dict) or is_collection(link):
+                raise ValueError("it is not a link")
+            return link
         type_name = "EMBEDDED" if declared.linked_class else declared.linked_type.upper()
         return self._convert_to_type(value, type_name, declared.linked_class)
 

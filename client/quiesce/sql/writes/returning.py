@@ -11,6 +11,7 @@ from quiesce.sql.database_access import DatabaseAccess
 from quiesce.sql.expressions.aggregates import has_aggregate
 from quiesce.sql.expressions.evaluation import EvaluationContext
 from quiesce.sql.expressions.link_cache import LinkCache
+from quiesce.sql.expressions.stored_values import RowDecoder
 from quiesce.sql.reads.queries import MemoryLimits, compile_projections
 from quiesce.sql.reads.scans import list_result_fields
 from quiesce.sql.record_writes import RecordWrite
@@ -29,7 +30,7 @@ class ReturnedRows:
         if find_subqueries(returning) or any(has_aggregate(column.expression) for column in returning.projections):
             raise StatementNotSupported(what="A subquery or an aggregate in RETURN", instead=": use LET in a script")
         self._before = returning.before
-        self._schema = schema
+        self._decoder = RowDecoder(schema)
         self._records: list[SqlRow] = []
         self._size_bytes = 0
         self._cleanup = contextlib.ExitStack()
@@ -64,7 +65,7 @@ class ReturnedRows:
                 row = ComputedRow(attributes | dict(fields), record.size)
             else:
                 stored = RawRecord(rid, version, RecordKind.DOCUMENT, body)
-                row = RecordRow.from_record(stored, self._schema.time_zone, self._schema)
+                row = self._decoder.decode_row(stored)
             self._records.append(self._drop_unused_fields(row))
             self._size_bytes += row.size
 

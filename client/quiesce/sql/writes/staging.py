@@ -26,7 +26,8 @@ from quiesce.errors import (
     VertexHasEdges,
 )
 from quiesce.limits import BATCH_BYTES
-from quiesce.records import RID, Document, LinkBag, RawRecord, RecordKind, encode_document
+from quiesce.records import RID, Document, LinkBag, RawRecord, RecordKind
+from quiesce.records.editing import BodyEditor
 from quiesce.records.types import EDGE_FIELD_PREFIXES
 from quiesce.sql.database_access import DatabaseView
 from quiesce.sql.expressions.graph import can_hold_edges
@@ -121,8 +122,11 @@ class StagedRecord:
         """The record with its pending links applied. It is computed lazily, to avoid decoding large vertices."""
         if self.links is None:
             return self.base
-        vertex = self.base.document()
-        return replace(self.base, body=encode_document(vertex)) if self.links.apply_to(vertex) else self.base
+        base_fields = self.base.document()
+        vertex = Document(base_fields)
+        if not self.links.apply_to(vertex):
+            return self.base
+        return replace(self.base, body=_encode_changes(self.base, base_fields, vertex))
 
     def compute_index_keys(self, index: indexing.IndexPlan) -> frozenset[bytes]:
         """Return the record's keys in an index, or only ANY_KEY if they cannot be computed yet."""
@@ -202,13 +206,15 @@ class WriteStager:
 
         new_ends: Mapping[str, RID] = {}
         if not staged.deleted:
-            new_fields = staged.base.document()
+            given_fields = staged.base.document()
+            new_fields = Document(given_fields)
             if not write.unsafe:
                 # An end that the write omits keeps its old value.
                 for direction in DIRECTIONS:
                     if direction in new_fields or direction in old_fields:
                         new_fields[direction] = parse_links(new_fields.get(direction, old_fields.get(direction)))
-                staged = _build_staged_record(write._replace(body=encode_document(new_fields)))
+                body = _encode_changes(staged.base, given_fields, new_fields)
+                staged = _build_staged_record(write._replace(body=body))
                 self._check_new_ends(new_fields, old_fields)
             new_ends = get_ends(new_fields)
             if previous and previous.unsafe != write.unsafe:
@@ -296,7 +302,8 @@ class WriteStager:
         """Stage a new or updated vertex. Pending links are kept out of its body, because the node adds them."""
         previous = self._find_staged(write.rid)
         staged = _build_staged_record(write)
-        vertex = staged.base.document()
+        given_fields = staged.base.document()
+        vertex = Document(given_fields)
         links = previous.links if previous and previous.links else PendingLinks()
         old_fields = previous.base.document() if previous else (write.read_fields or Document())
         if any(name.startswith(EDGE_FIELD_PREFIXES) for name in (*vertex, *old_fields)):
@@ -307,7 +314,7 @@ class WriteStager:
             for name in set(links.added.values()) - old_fields.keys():
                 if vertex.get(name) == []:
                     del vertex[name]
-            staged = _build_staged_record(write._replace(body=encode_document(vertex)))
+            staged = _build_staged_record(write._replace(body=_encode_changes(staged.base, given_fields, vertex)))
         if previous:
             staged = replace(previous, base=staged.base, is_written=True, unsafe=previous.unsafe or write.unsafe)
         self._changed[write.rid] = staged
@@ -344,6 +351,11 @@ class WriteStager:
         if previous:
             staged = replace(staged, unsafe=previous.unsafe or write.unsafe, unlinked=previous.unlinked)
         self._changed[write.rid] = staged
+
+
+def _encode_changes(record: RawRecord, old_fields: Document, new_fields: Document) -> bytes:
+    """Return a record's body with its links changed. All other fields keep their text."""
+    return BodyEditor(record.body).encode_changed(old_fields, new_fields, "the write")
 
 
 def _build_staged_record(write: RecordWrite) -> StagedRecord:
