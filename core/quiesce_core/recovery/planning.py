@@ -18,6 +18,7 @@ The tasks of an undo come from `tracing.py`, and follow these additional rules:
 * A record that the statement created is deleted, or is a conflict if it was changed later. A deleted edge is removed
   from the bags of its ends in the same write. A vertex is deleted only after its edges, or together with them.
 * A record that was deleted later is a conflict, and stays deleted.
+* A later write that changed nothing is a conflict too, because it may have assigned the same values on purpose.
 
 `--on-conflict overwrite` overrides only later values and later edges. It skips all other conflicts.
 
@@ -43,12 +44,16 @@ from quiesce.v1.recovery_job_pb2 import (
     RECORD_ACTION_RELINK,
     RECORD_ACTION_REVERT,
     RECORD_ACTION_SKIP,
+    RECORD_ACTION_UNSPECIFIED,
     RECORD_ACTION_WRITTEN_SINCE,
     OnConflict,
     RecordAction,
 )
 from quiesce_core.recovery.fields import copy_fields, list_different_fields
 from quiesce_core.recovery.vertices import OPPOSITE_DIRECTIONS, GraphSchema, MutableVertex, is_record_id
+
+# Stands for the existence of a record among the names of its fields. A reserved key is never a field's name.
+EXISTENCE = "@rid"
 
 
 class Stage(IntEnum):
@@ -76,6 +81,8 @@ class Reversal(NamedTuple):
     puts_back: bool
     # The writer that later deleted or recovered the record.
     record_writer: int
+    # The fields to revert that a later statement may have set to the value that they had, each with that statement.
+    same_value_writers: dict[str, int]
 
 
 class RecordTask(NamedTuple):
@@ -165,16 +172,18 @@ class LaterWrites(NamedTuple):
 
 
 class Obstacle(NamedTuple):
-    """Why the nodes would reject a change."""
+    """Why a change must not be made: the nodes would reject it, or it belongs to something that stays as it is."""
 
     detail: str
     # Whether the work of a later statement is in the way, so that undoing that statement is the remedy.
     is_later_work: bool
 
 
-# The changes that the nodes would reject, each with the reason. The key is a record id, plus either the rejected action
-# or the name of a field that cannot be reverted. `checks.py` finds them.
+# The changes that must not be made, each with the reason. The key is a record id, plus either the rejected action or
+# the name of a field that cannot be reverted. `checks.py` and the package `conflicts` find them.
 Obstacles = dict[tuple[RID, RecordAction.ValueType | str], Obstacle]
+# In the key of an obstacle: the record must stay exactly as it is, with its edges.
+EVERY_ACTION = RECORD_ACTION_UNSPECIFIED
 
 
 @dataclass(frozen=True, slots=True)
@@ -280,6 +289,11 @@ def describe_writer(statement_id: int) -> str:
     return f"statement {format_statement_id(statement_id)}" if statement_id else "a later write"
 
 
+def _is_rewritten(current: RawRecord, latest: RawRecord) -> bool:
+    """Return whether a write that is not archived yet has left a record unchanged. See `conflicts/same_values.py`."""
+    return current.version == latest.version + 1 and not list_different_fields(current, latest)
+
+
 def _format_names(names: Iterable[str]) -> str:
     return ", ".join(f"`{name}`" for name in names)
 
@@ -317,10 +331,11 @@ class _WritePlanner:
             self._plan.effective_tasks.append(task)
 
         subject = task.target if isinstance(task, LinkTask) else task.record.rid
+        obstacles = self._rules.obstacles
         for rid, action in self._task_actions:
             if rid != subject or isinstance(task, LinkTask):
                 self._plan.is_separable = False
-            if obstacle := self._rules.obstacles.get((rid, action)):
+            if obstacle := obstacles.get((rid, EVERY_ACTION)) or obstacles.get((rid, action)):
                 cause = "" if rid == subject else f"{rid} cannot be changed: "
                 return PlanNote(subject, self._rules.conflict_action, cause + obstacle.detail, obstacle.is_later_work)
         return None
@@ -397,8 +412,17 @@ class _WritePlanner:
         # A later write conflicts even if it assigned the old value again. For example, a balance is back at its old
         # value after the account has passed on money that it received by mistake.
         conflicts = [name for name in names if writers[name] or name in unarchived_names]
-        if conflicts:
-            detail = f"{describe_writer(writers[conflicts[0]])} changed {_format_names(conflicts)}"
+        is_rewritten = _is_rewritten(current, reversal.latest)
+        same_value_names = [
+            name for name in names if name not in conflicts and (is_rewritten or name in reversal.same_value_writers)
+        ]
+        target = copy_fields(target, current, same_value_names)
+        if conflicts or same_value_names:
+            if conflicts:
+                detail = f"{describe_writer(writers[conflicts[0]])} changed {_format_names(conflicts)}"
+            else:
+                writer = describe_writer(reversal.same_value_writers.get(same_value_names[0], 0))
+                detail = f"{writer} wrote it unchanged, and may have meant to set {_format_names(same_value_names)}"
             overwrites = self._resolve_conflict(current.rid, detail)
             if overwrites:
                 target = old
@@ -425,6 +449,9 @@ class _WritePlanner:
         writer = next(filter(None, reversal.field_writers.values()), reversal.record_writer)
         if writer or (current is not None and self._graph.list_differences(current, reversal.latest)):
             return self._resolve_conflict(rid, f"{describe_writer(writer)} changed it")
+        writer = reversal.same_value_writers.get(EXISTENCE, 0)
+        if writer or (current is not None and _is_rewritten(current, reversal.latest)):
+            return self._resolve_conflict(rid, f"{describe_writer(writer)} wrote it unchanged")
         if links := self._list_bag_links(rid):
             _, edge = links[0]
             return self._resolve_conflict(rid, f"it still has the edge {edge}")

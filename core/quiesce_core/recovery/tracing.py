@@ -22,15 +22,16 @@ instead, so that a later edge does not conflict with the undo: see `_LinkTrace`,
 """
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 import msgspec
 
 from quiesce.records import RID, RawRecord
 from quiesce.v1.changes_pb2 import ClusterChange, FieldLinks
+from quiesce_core.recovery.conflicts.same_values import SameValueStatements
 from quiesce_core.recovery.fields import StoredField, list_different_fields, read_fields, replace_fields
-from quiesce_core.recovery.planning import LinkTask, RecordTask, Reversal
+from quiesce_core.recovery.planning import EXISTENCE, LinkTask, RecordTask, Reversal
 from quiesce_core.recovery.undo_ids import is_recovery, is_undo
 from quiesce_core.recovery.versions import RecordReplay, is_link_change
 from quiesce_core.recovery.vertices import GraphSchema, MutableVertex, is_record_id
@@ -38,6 +39,7 @@ from quiesce_core.recovery.vertices import GraphSchema, MutableVertex, is_record
 # The maximum number of changes remembered per field. Beyond that, changes in the middle are forgotten, and an undo of
 # a forgotten change is treated as an ordinary later write.
 _MAX_CHANGES = 64
+_MAX_SAME_VALUE_WRITERS = 16
 # The value of the pseudo-field for the record's existence. The field is missing (None) while the record is missing.
 _EXISTS = StoredField(b"true")
 
@@ -80,6 +82,8 @@ class _PendingRevert(msgspec.Struct, frozen=True, array_like=True, gc=False):
     # The last unselected statement that changed the field since, or 0. Its value is kept unless the undo overwrites.
     writer: int = 0
     writer_value: StoredField | None = None
+    # The unselected statements that have since written the record without changing it.
+    same_value_writers: tuple[int, ...] = ()
 
 
 class _TracedChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -120,6 +124,12 @@ class _FieldTrace(msgspec.Struct, array_like=True, gc=False):
         self.changes.append(change)
         if len(self.changes) > _MAX_CHANGES:
             self._forget_one_change()
+
+    def add_same_value_write(self, statement_id: int) -> None:
+        """Record that a later statement wrote the record without changing it. If there are many, some are forgotten."""
+        if self.pending is not None and not self.pending.writer:
+            writers = (*self.pending.same_value_writers[: _MAX_SAME_VALUE_WRITERS - 1], statement_id)
+            self.pending = msgspec.structs.replace(self.pending, same_value_writers=writers)
 
     def _forget_one_change(self) -> None:
         """Remove a change from the middle of the history.
@@ -305,6 +315,9 @@ class RecordTrace(msgspec.Struct, array_like=True, gc=False):
 
         if previous is None or version is None:
             self._trace_existence(previous, version, author)
+        elif _is_same_value_write(previous, version, author, graph):
+            for trace in (self.existence, *self.fields.values()):
+                trace.add_same_value_write(author.statement_id)
 
         if version is not None and self.latest is not None:
             # Undoing a creation deletes the record, so its fields need no tracing. That also applies if the selected
@@ -365,7 +378,13 @@ class RecordTrace(msgspec.Struct, array_like=True, gc=False):
     def _collect_reverts(self) -> dict[str, _PendingRevert]:
         return {name: trace.pending for name, trace in self.fields.items() if trace.pending}
 
-    def build_record_task(self) -> RecordTask | None:
+    def list_same_value_writers(self) -> Iterator[tuple[str, int]]:
+        """Yield each field that remains to be reverted with each later statement that wrote the record unchanged."""
+        for name, trace in ((EXISTENCE, self.existence), *self.fields.items()):
+            if trace.pending is not None:
+                yield from ((name, writer) for writer in trace.pending.same_value_writers)
+
+    def build_record_task(self, same_values: SameValueStatements) -> RecordTask | None:
         """Turn this record's traced history into an undo task: its old state, and the later writes that conflict.
 
         For example, the statement to undo changed `price` from 1 to 2, and statement S then set it to 3. The task
@@ -402,6 +421,11 @@ class RecordTrace(msgspec.Struct, array_like=True, gc=False):
             existed=existed,
             puts_back=is_missing and not is_deleted_by_others,
             record_writer=self.last_writer if is_deleted_by_others else existence_writer,
+            same_value_writers={
+                name: writer
+                for name, writer in self.list_same_value_writers()
+                if same_values.may_have_assigned(writer, name)
+            },
         )
         return RecordTask(old_record, selected=True, reversal=reversal)
 
@@ -415,6 +439,13 @@ class RecordTrace(msgspec.Struct, array_like=True, gc=False):
             elif trace.by_selected < 0 and wanted_count > 0:
                 tasks.append(LinkTask(rid, bag, target, wanted_count))
         return tasks
+
+
+def _is_same_value_write(old: RawRecord, new: RawRecord, author: VersionAuthor, graph: GraphSchema) -> bool:
+    """Return whether a client's later write has changed neither a field nor an edge."""
+    if author.is_selected or author.restores_old_state:
+        return False
+    return not (graph.may_differ_in_bags(old, new) or list_different_fields(old, new))
 
 
 def count_links(record: RawRecord | None, graph: GraphSchema) -> Counter[BagLink]:

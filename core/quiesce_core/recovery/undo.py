@@ -36,6 +36,7 @@ from quiesce.v1.recovery_job_pb2 import (
     RecoveryReport,
 )
 from quiesce_core.recovery.attempt import RecoveryAttempt
+from quiesce_core.recovery.conflicts.same_values import SameValueStatements
 from quiesce_core.recovery.part import PartRecovery
 from quiesce_core.recovery.planning import Obstacle, PlanNote, PlanRules, RecordTask, Stage
 from quiesce_core.recovery.schema.marker import UndoRun
@@ -108,7 +109,7 @@ async def undo_statement(
             for cluster_id, message in tracer.dropped_cluster_messages.items()
             if cluster_id not in recovery.get_write_schema().clusters
         }
-        _add_tasks_from_traces(sheet, recovery.rules, missing_cluster_messages, attempt)
+        _add_tasks_from_traces(sheet, recovery.rules, missing_cluster_messages, tracer.same_values, attempt)
         for security in tracer.security_history:
             recovery.check_records_open(security)
 
@@ -147,6 +148,8 @@ class _StatementTracer:
     Attributes:
         schema_trace: the history of the definition, or None if the statements did not change the schema.
         dropped_cluster_messages: for each record cluster that another statement dropped, how to bring it back.
+        dropped_clusters: the record clusters that the selected statements dropped. All their records are traced.
+        same_values: the later statements that wrote a traced record without changing it.
         security_history: the security classes in the traced definitions, some of which may have been dropped since.
     """
 
@@ -180,8 +183,8 @@ class _StatementTracer:
 
         # The records to trace, each with whether its first traced write creates it.
         self._record_ids: dict[RID, bool] = {}
-        # The record clusters that the selected statements dropped. All their records are traced.
-        self._dropped_clusters: set[int] = set()
+        self.same_values = SameValueStatements()
+        self.dropped_clusters: set[int] = set()
         self._find_written_records()
 
     def _open_range(self, message: ArchiveRange) -> ChangeRange:
@@ -214,16 +217,16 @@ class _StatementTracer:
 
     def _find_written_records(self) -> None:
         for change in filter(self._is_selected, _scan_ranges(self._selected_ranges, self._database_id)):
-            self._dropped_clusters.update(change.schema.dropped_clusters)
+            self.dropped_clusters.update(change.schema.dropped_clusters)
             for cluster in change.clusters:
                 self._add_record_ids(cluster)
-        if not self._dropped_clusters:
+        if not self.dropped_clusters:
             return
         # The change that drops a record cluster does not list its records. So add every record that any statement wrote
         # to that record cluster since the recovery point. `_load_old_records` adds the older records.
         for change in _scan_ranges([*self._earlier_ranges, *self._selected_ranges], self._database_id):
             for cluster in change.clusters:
-                if cluster.cluster in self._dropped_clusters:
+                if cluster.cluster in self.dropped_clusters:
                     self._add_record_ids(cluster)
 
     def _add_record_ids(self, cluster: ClusterChange) -> None:
@@ -237,11 +240,25 @@ class _StatementTracer:
         await self._trace_ranges(self._earlier_ranges, sheet, graph, has_selected=False)
         await self._trace_ranges(self._selected_ranges, sheet, graph, has_selected=True)
         await self._trace_ranges(self._later_ranges, sheet, graph, has_selected=False)
+        self.same_values.dismiss(self._list_undone_ids())
+        if self.same_values.ids:
+            await asyncio.to_thread(self.same_values.read_statements, self._scan_since_selected())
+
+    def _list_undone_ids(self) -> set[int]:
+        """Return the statements that an undo has reverted, unless that undo was itself undone or is selected."""
+        undone_ids: set[int] = set()
+        for undo in reversed(self._undos.values()):
+            if undo.statement_id not in undone_ids and undo.statement_id not in self._ids:
+                undone_ids |= undo.undoes
+        return undone_ids
+
+    def _scan_since_selected(self) -> Iterator[Change]:
+        return _scan_ranges([*self._selected_ranges, *self._later_ranges], self._database_id)
 
     async def _load_old_records(self, source: SnapshotDatabase, sheet: Worksheet) -> None:
         """Start a trace for each record that exists at the recovery point."""
         view = PointView(source)
-        dropped = self._dropped_clusters
+        dropped = self.dropped_clusters
         written_ids = [
             rid for rid, is_created in self._record_ids.items() if not is_created and rid.cluster not in dropped
         ]
@@ -281,6 +298,8 @@ class _StatementTracer:
                     writes.clear()
                     self._trace_schema_change(change, author, sheet, graph)
             self._trace_writes(writes, sheet, graph)
+            for change in batch:
+                self.same_values.check_write(change)
 
     def _trace_schema_change(self, change: Change, author: VersionAuthor, sheet: Worksheet, graph: GraphSchema) -> None:
         """Trace a new definition, and the deletion of the records in the record clusters that it drops."""
@@ -339,6 +358,7 @@ class _StatementTracer:
     def _trace_writes(self, writes: dict[RID, list[ArchivedWrite]], sheet: Worksheet, graph: GraphSchema) -> None:
         for rid, trace in self._edit_traces(writes, sheet):
             trace.add_writes(writes[rid], graph, self._point.snapshot.snapshot_id)
+            self.same_values.ids.update(writer for _, writer in trace.list_same_value_writers())
 
     def _edit_traces(self, ids: Iterable[RID], sheet: Worksheet) -> Iterator[tuple[RID, RecordTrace]]:
         """Yield the traces of these records for the caller to modify, and store them again in batches."""
@@ -350,7 +370,7 @@ class _StatementTracer:
     def find_other_writes(self) -> list[PlanNote]:
         """Return notes for up to UNDO_OTHER_RECORDS other records that were written since the first statement began."""
         notes: dict[RID, PlanNote] = {}
-        for change in _scan_ranges([*self._selected_ranges, *self._later_ranges], self._database_id):
+        for change in self._scan_since_selected():
             for cluster in change.clusters:
                 if change.hidden or cluster.hidden:
                     continue
@@ -381,7 +401,13 @@ def _read_old_records(source: SnapshotDatabase, ids: list[RID]) -> Iterator[list
         yield list(map(RawRecord.from_proto, source.get_records(batch_ids)))
 
 
-def _add_tasks_from_traces(sheet: Worksheet, rules: PlanRules, drops: dict[int, str], attempt: RecoveryAttempt) -> None:
+def _add_tasks_from_traces(
+    sheet: Worksheet,
+    rules: PlanRules,
+    drops: dict[int, str],
+    same_values: SameValueStatements,
+    attempt: RecoveryAttempt,
+) -> None:
     """Turn the worksheet's traces into tasks. `drops` maps each dropped record cluster to its conflict message."""
     for traces in sheet.read_traces():
         attempt.report_progress("select")
@@ -389,7 +415,7 @@ def _add_tasks_from_traces(sheet: Worksheet, rules: PlanRules, drops: dict[int, 
         sheet.add_link_tasks(link for rid, trace in traces for link in trace.build_link_tasks(rid))
         tasks = []
         for rid, trace in traces:
-            if (task := trace.build_record_task()) is None:
+            if (task := trace.build_record_task(same_values)) is None:
                 continue
             if rid.cluster in drops:
                 rules.obstacles[rid, RECORD_ACTION_PUT_BACK] = Obstacle(drops[rid.cluster], is_later_work=True)

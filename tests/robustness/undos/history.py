@@ -136,6 +136,7 @@ class History:
     def write(self, draft: Draft) -> None:
         user = self.random.choice(USERS)
         old = dict(self.model.records)
+        old_versions = self.versions
         if draft.sql:
             text = draft.sql[0] if len(draft.sql) == 1 else "; ".join(["BEGIN", *draft.sql, "COMMIT"])
             statement = Statement(user, self.backend.execute(user, text))
@@ -159,6 +160,10 @@ class History:
         for fields in draft.created:
             draft.target[next(key for key in new_ids if actual[key] == fields)] = fields
         check_equal(actual, draft.target, "a statement has another effect")
+        changed_keys = find_differences(old, actual) | find_differences(build_bags(old), build_bags(actual))
+        for rid, _ in self.versions.items() - old_versions.items():
+            if rid not in changed_keys:
+                self.model.same_value_writers[rid].append(statement)
         self.model.commit(statement, Plan(draft.target))
         self.statements[statement] = old
 
@@ -325,7 +330,9 @@ class Execution:
         for key, fields in written.items():
             live = model.records.get(key, {})
             target = self._plan.target.get(key, {})
-            for name in () if fields == self._plan.passing.get(key) else {*fields, *live}:
+            # A record that comes back keeps a value that a later write has assigned again.
+            keeps_same_value = not live and key in model.same_value_writers and self._plan.may_keep_more
+            for name in () if keeps_same_value or fields == self._plan.passing.get(key) else {*fields, *live}:
                 assert fields.get(name) in (live.get(name), target.get(name)), f"wrong write: {key} must be {target}"
         if isinstance(self._command, Recover):
             self._command.done |= written.keys()
@@ -349,7 +356,8 @@ class Execution:
             changed = find_differences(records, target) | find_differences(build_bags(records), build_bags(target))
             expected = {key for key in changed if isinstance(key, RID)}
             wrong = (preview.planned ^ expected).difference(self._plan.passing, build_bags(self._plan.passing))
-            assert not wrong, f"the dry run is wrong about {wrong}"
+            keeps_more = self._plan.may_keep_more and preview.listed
+            assert not wrong or keeps_more, f"the dry run is wrong about {wrong}"
         if isinstance(self._command, Undo):
             later = self._model.find_written_after(self._command.statements, USERS)
             assert later <= preview.written_since, f"the dry run hides later writes to {later - preview.written_since}"
@@ -359,12 +367,13 @@ class Execution:
         error = outcome.error
         plans = self._plans
         may_fail = self._command.on_conflict == "fail" and any(
-            self._must_fail(plan) or plan.may_be_listed for plan in plans
+            self._must_fail(plan) or plan.may_be_listed or plan.may_keep_more for plan in plans
         )
         if error is None:
             assert not self._must_fail(plans[0]), f"it ignores conflicts: {plans[0].left}"
             left = {key for plan in plans for key in (*plan.left, *plan.may_be_listed)}
-            assert outcome.listed <= left.union(*map(self._list_all_ends, left)), f"it lists too much: {left=}"
+            if not any(plan.may_keep_more for plan in plans):
+                assert outcome.listed <= left.union(*map(self._list_all_ends, left)), f"it lists too much: {left=}"
             for key in self._due & self._plan.left.keys():
                 assert outcome.lists(key), f"it is silent about {key}: {self._plan.left[key]}"
         elif isinstance(error, FailedAfterChange):
@@ -391,6 +400,7 @@ class Execution:
         for key in self._due & find_differences(self._model.records, self._plan.target):
             # A writer may have removed the conflict after the job had skipped the record.
             was_skipped = outcome.lists(key) and any(key in plan.left for plan in self._plans[:-1])
-            assert was_skipped, f"it has not finished: {key} must be {self._plan.target[key]}"
+            was_kept = outcome.lists(key) and any(plan.may_keep_more for plan in self._plans)
+            assert was_skipped or was_kept, f"it has not finished: {key} must be {self._plan.target[key]}"
         assert not outcome.atomic or self._write_count <= outcome.attempts, "it is not atomic"
         assert outcome.statement_id or not self._write_count, "it names no statement"

@@ -66,6 +66,8 @@ class Plan:
     may_be_listed: set[Key] = field(default_factory=set)
     # Edges that may be reverted first, and then go with a created vertex.
     passing: Records = field(default_factory=dict)
+    # Whether an undo may leave more records than `left` wholly or partly as they are, provided that it lists them.
+    may_keep_more: bool = False
 
 
 def list_ends(key: Key, fields: Fields) -> set[RID]:
@@ -95,6 +97,8 @@ class Model:
         self.min_n = 0
         self.has_notes = True
         self.changes = defaultdict[Key, dict[str, list[Change]]](lambda: defaultdict(list))
+        # The statements that wrote a record without changing it.
+        self.same_value_writers = defaultdict[RID, list[Statement]](list)
         self._commits = itertools.count(1)
 
     def select(self, *class_names: str) -> list[RID]:
@@ -180,7 +184,20 @@ class Undo:
                 self._plan_record(model, plan, key)
         while self._resolve_later_edge(model, plan) or model.leave_violation(plan, listed, by_field=True):
             pass
+        plan.may_keep_more = self._skips_removed_data(model, plan) or any(
+            any(map(self._list_net_changes, model.changes[rid].values()))
+            for rid, writers in model.same_value_writers.items()
+            if set(writers).difference(self.statements)
+        )
         return plan
+
+    def _skips_removed_data(self, model: Model, plan: Plan) -> bool:
+        """Return whether a removed record or value may not come back, so that its possible copies must stay."""
+        # `n` is the only field that statements remove, and that the schema can reject.
+        rejected_keys = (
+            key for key, reason in plan.left.items() if reason in ("constraint", "taken key", "dropped class")
+        )
+        return any("n" not in model.records[key] for key in rejected_keys)
 
     def _list_open_changes(self, changes: list[Change]) -> list[Change]:
         """Return the selected changes of a field that no other statement has undone."""
