@@ -1114,6 +1114,8 @@ class PartReport(Model[recovery_job_pb2.PartReport], message=recovery_job_pb2.Pa
         skipped_schema_changes: ``int``.
         listed_schema_changes: ``list[PlannedSchemaChange]``. The first 100 of these changes, with the skipped ones
             first. A dry run streams all of them.
+        finishes_undo: ``bool``. The undo completes an unfinished one. That reopens its classes, even if nothing else is
+            left to do.
     """
 
     selected: int
@@ -1134,6 +1136,7 @@ class PartReport(Model[recovery_job_pb2.PartReport], message=recovery_job_pb2.Pa
     schema_changes: int
     skipped_schema_changes: int
     listed_schema_changes: list[PlannedSchemaChange]
+    finishes_undo: bool
 
 
 class PlannedRecord(Model[recovery_job_pb2.PlannedRecord], message=recovery_job_pb2.PlannedRecord):

@@ -179,7 +179,7 @@ def format_planned_schema_change(change: PlannedSchemaChange) -> str:
 def changes_anything(part: PartReport) -> bool:
     """Return whether a partial recovery writes any records or changes the schema."""
     record_counts = (part.put_back, part.overwritten, part.relinked, part.reverted, part.deleted)
-    return any((*record_counts, part.created_class_count, part.schema_changes))
+    return any((*record_counts, part.created_class_count, part.schema_changes, part.finishes_undo))
 
 
 def format_source(request: RecoverRequest) -> str:
@@ -321,7 +321,7 @@ def _summarise_undo(job: Job) -> list[str]:
     subject = f"statement {format_statement_id(statements.id)}" if is_single else f"{count:,} statements"
     subject += f" in `{statements.database}`"
     # An undo that writes anything gets a statement id of its own.
-    changes_nothing = not (report.records or part.schema_changes or report.statement_id)
+    changes_nothing = not (report.records or part.schema_changes or report.statement_id or part.finishes_undo)
     if changes_nothing:
         outcome = "Nothing can be undone" if part.skipped or part.skipped_schema_changes else "Nothing to undo"
         return [f"{outcome} for {subject}."]

@@ -657,6 +657,7 @@ class PartReport(_message.Message):
     SCHEMA_CHANGES_FIELD_NUMBER: _builtins.int
     SKIPPED_SCHEMA_CHANGES_FIELD_NUMBER: _builtins.int
     LISTED_SCHEMA_CHANGES_FIELD_NUMBER: _builtins.int
+    FINISHES_UNDO_FIELD_NUMBER: _builtins.int
     selected: _builtins.int
     """The snapshot records that match the selection, excluding records that were added by following edges and links."""
     put_back: _builtins.int
@@ -682,6 +683,8 @@ class PartReport(_message.Message):
     schema_changes: _builtins.int
     """Set only for an undo: the numbers of schema changes that it makes, and that it skips because of a conflict."""
     skipped_schema_changes: _builtins.int
+    finishes_undo: _builtins.bool
+    """The undo completes an unfinished one. That reopens its classes, even if nothing else is left to do."""
     @_builtins.property
     def created_classes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The first 20 dropped classes that are recreated, which happens before the first write. `created_class_count` is
@@ -717,10 +720,11 @@ class PartReport(_message.Message):
         schema_changes: _builtins.int = ...,
         skipped_schema_changes: _builtins.int = ...,
         listed_schema_changes: _abc.Iterable[Global___PlannedSchemaChange] | None = ...,
+        finishes_undo: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic", b"atomic", "created_class_count", b"created_class_count", "created_classes", b"created_classes", "dangling_links", b"dangling_links", "deleted", b"deleted", "listed_schema_changes", b"listed_schema_changes", "omitted", b"omitted", "others_written_since", b"others_written_since", "overwritten", b"overwritten", "put_back", b"put_back", "relinked", b"relinked", "reverted", b"reverted", "schema_changes", b"schema_changes", "selected", b"selected", "skipped", b"skipped", "skipped_records", b"skipped_records", "skipped_schema_changes", b"skipped_schema_changes", "written_since", b"written_since"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic", b"atomic", "created_class_count", b"created_class_count", "created_classes", b"created_classes", "dangling_links", b"dangling_links", "deleted", b"deleted", "finishes_undo", b"finishes_undo", "listed_schema_changes", b"listed_schema_changes", "omitted", b"omitted", "others_written_since", b"others_written_since", "overwritten", b"overwritten", "put_back", b"put_back", "relinked", b"relinked", "reverted", b"reverted", "schema_changes", b"schema_changes", "selected", b"selected", "skipped", b"skipped", "skipped_records", b"skipped_records", "skipped_schema_changes", b"skipped_schema_changes", "written_since", b"written_since"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -121,6 +121,7 @@ async def undo_statement(
     # `written_since` should count only the undone records, but `apply_tasks` included `other_writes` in it.
     report.part.written_since -= len(other_writes)
     report.part.others_written_since = len(other_writes)
+    report.part.finishes_undo = tracer.schema_trace is not None and live_schema.definition.HasField("unfinished_undo")
     if tracer.has_seen_undo(live.statement_id):
         # An earlier attempt of this job wrote under this id, so report the id even if nothing was left to do.
         report.statement_id = live.statement_id

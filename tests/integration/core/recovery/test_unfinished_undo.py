@@ -5,11 +5,13 @@ from pathlib import Path
 import pytest
 
 from quiesce.errors import ClassClosedForUndo, EarlierUndoUnfinished, NoUnfinishedUndo
+from quiesce.internal.v1.database_recovery_pb2 import ReplaceDefinitionRequest
 from quiesce.records import RID, create, delete, expect, update
 from quiesce.v1.databases_pb2 import AlterSchemaRequest, Database, SchemaChange, UnfinishedUndo
 from quiesce.v1.records_pb2 import Operation, WriteRequest
 from quiesce.v1.recoveries_pb2 import AbandonUndoResponse
 from quiesce.v1.recovery_job_pb2 import ON_CONFLICT_SKIP, RecoverRequest, RecoveryReport, UndoSelection
+from quiesce_cli.terminal.part_recovery import changes_anything
 from quiesce_coordinator.health.state import HealthState
 from quiesce_coordinator.health.undo_rules import check_undos
 from quiesce_coordinator.jobs.recovery.unfinished import (
@@ -161,6 +163,22 @@ def test_stopped_undo_is_reported_until_it_is_finished_with_its_own_selection(si
     assert not list_remedies(site)
     with pytest.raises(NoUnfinishedUndo):
         finish(site)
+
+
+def test_undo_that_stopped_just_before_its_end_still_has_work(site: ArchivedSite) -> None:
+    def kill_at_last_step(request: ReplaceDefinitionRequest) -> None:
+        if not request.HasField("unfinished_undo"):
+            raise KilledError
+
+    drop = site.run("DROP INDEX Person.name")
+    site.cluster.hooks["replace_definition"] = kill_at_last_step
+    with pytest.raises(KilledError):
+        site.undo(drop)
+    del site.cluster.hooks["replace_definition"]
+    assert changes_anything(site.undo(drop, dry_run=True).part)
+    finish(site)
+    assert not list_remedies(site)
+    assert not changes_anything(site.undo(drop, dry_run=True).part)
 
 
 def test_undo_of_other_schema_changes_waits_for_the_stopped_undo(site: ArchivedSite) -> None:
