@@ -78,13 +78,14 @@ def get_required_level(command: Command) -> int:
     switchover_level = _SWITCHOVER_LEVEL if is_for_switchover else 0
     schema_level = _SCHEMA_EXPECTATIONS_LEVEL if has_expectations(command.alter_schema) else 0
     field_levels = (field_level, security_level, identity_level, values_level, switchover_level, schema_level)
-    marker_level = UNDO_MARKER_LEVEL if command.HasField("replace_definition") and _uses_undo_marker(command) else 0
+    marker_level = UNDO_MARKER_LEVEL if command.HasField("replace_definition") and uses_undo_marker(command) else 0
     return max(command.level, command.raise_level.level, type_level, marker_level, *field_levels)
 
 
-def _uses_undo_marker(command: Command) -> bool:
+def uses_undo_marker(command: Command) -> bool:
+    """Return whether a command is a schema step that sets, keeps or removes `Database.unfinished_undo`."""
     step = command.replace_definition
-    return step.HasField("unfinished_undo") or step.expected_definition.HasField("unfinished_undo")
+    return any(message.HasField("unfinished_undo") for message in (step, step.expected_definition, step.definition))
 
 
 def can_keep_administrator(cluster_level: ClusterLevel) -> bool:

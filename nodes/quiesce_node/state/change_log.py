@@ -22,7 +22,7 @@ from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS, MAX_LOG_TIME_MS
 from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.schema.write_budget import WriteBudget
-from quiesce_node.levels import guards_security_classes
+from quiesce_node.levels import guards_security_classes, uses_undo_marker
 from quiesce_node.state.change_details import encode_updated_fields, list_schema_edits, moves_records_between_classes
 from quiesce_node.state.pending import Changes
 from quiesce_node.state.working import WorkingState, WriteSet
@@ -312,9 +312,10 @@ def _append_command_change(working: WorkingState, command: Command, position: Ch
     undo_step = command.replace_definition
     change.statement_id = undo_step.statement_id or derive_statement_id(*position, state.time_ms)
     change.statement_continues = undo_step.statement_continues
-    if undo_step.statement_id:
+    if change.hidden and undo_step.statement_id and uses_undo_marker(command):
         # A step that only changes `unfinished_undo` still begins or ends its statement.
         change.hidden = False
+        change.schema.edits.append("mark undo as unfinished" if undo_step.statement_continues else "finish undo")
     change.undoes.extend(undo_step.undoes)
     if undo_step.HasField("undoes_period"):
         change.undoes_period.CopyFrom(undo_step.undoes_period)
