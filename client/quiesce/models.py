@@ -35,14 +35,17 @@ class AbandonUndoResponse(Model[recoveries_pb2.AbandonUndoResponse], message=rec
 
     Attributes:
         job_id: ``str``. The undo's latest job.
-        reopened_classes: ``list[str]``. The classes that were closed to writes.
-        remaining_changes: ``list[str]``. The first schema changes that the undo has not made, such as `restore index
+        reopened_classes: ``list[str]``. The first 20 classes that were closed to writes. `reopened_class_count` is the
+            total.
+        reopened_class_count: ``int``.
+        remaining_changes: ``list[str]``. The first 20 schema changes that the undo has not made, such as `restore index
             Item.code`.
         remaining_change_count: ``int``. The total number of these changes.
     """
 
     job_id: str
     reopened_classes: list[str]
+    reopened_class_count: int
     remaining_changes: list[str]
     remaining_change_count: int
 

@@ -37,6 +37,7 @@ from quiesce_coordinator.api.orientdb import CHUNK_BYTES
 from quiesce_coordinator.api.snapshots import MAX_LISTED_OTHERS, MAX_LISTED_PINS
 from quiesce_coordinator.jobs import runner
 from quiesce_coordinator.scheduling import policies
+from quiesce_core.recovery.schema.marker import LISTED_ITEMS
 from quiesce_core.repository.maintenance.recovery_kit import MAX_RECEIPTS
 from quiesce_core.repository.maintenance.summary import GROWTH_DAYS
 from quiesce_core.schema.accounts import ROLE_RIGHTS
@@ -52,6 +53,8 @@ NODES = 9
 # The maximum number of items of a field, or of bytes in a text. A field that a response may have needs a row here,
 # unless the caller can set `max_response_bytes`.
 LIMITS = {
+    "AbandonUndoResponse.remaining_changes": LISTED_ITEMS,
+    "AbandonUndoResponse.reopened_classes": LISTED_ITEMS,
     "ApplyRetentionResponse.decisions": 0,  # These three are left out if they are too large.
     "ApplyRetentionResponse.refused": 0,
     "ApplyRetentionResponse.removed": 0,
@@ -70,6 +73,7 @@ LIMITS = {
     "Database.former_ids": DATABASE_IDS,
     "Database.indexes": 0,
     "Database.preserved": 0,
+    "Database.unfinished_undo": 0,
     "Database.version_floors": 0,
     "DatabaseGrant.database_ids": 2 * DATABASE_IDS,  # Its own, and those of the database.
     "DemoteResponse.warnings": 50,

@@ -27,7 +27,7 @@ from quiesce.v1 import jobs_pb2 as quiesce_dot_v1_dot_jobs__pb2
 from quiesce.v1 import recovery_job_pb2 as quiesce_dot_v1_dot_recovery__job__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bquiesce/v1/recoveries.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x15quiesce/v1/jobs.proto\x1a\x1dquiesce/v1/recovery_job.proto\"7\n\x12\x41\x62\x61ndonUndoRequest\x12\x10\n\x08\x64\x61tabase\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\"z\n\x13\x41\x62\x61ndonUndoResponse\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x18\n\x10reopened_classes\x18\x02 \x03(\t\x12\x19\n\x11remaining_changes\x18\x03 \x03(\t\x12\x1e\n\x16remaining_change_count\x18\x04 \x01(\r\"\x8c\x01\n\rUploadRequest\x12\x32\n\x06header\x18\x01 \x01(\x0b\x32 .quiesce.v1.UploadRequest.HeaderH\x00\x12\x0e\n\x04\x64\x61ta\x18\x02 \x01(\x0cH\x00\x1a/\n\x06Header\x12\x11\n\tfile_name\x18\x01 \x01(\t\x12\x12\n\npassphrase\x18\x02 \x01(\tB\x06\n\x04part\"B\n\x0eUploadResponse\x12\x12\n\x08received\x18\x01 \x01(\x04H\x00\x12\x13\n\tupload_id\x18\x02 \x01(\tH\x00\x42\x07\n\x05\x65vent2\xfb\x01\n\nRecoveries\x12\x45\n\x03Run\x12\x1a.quiesce.v1.RecoverRequest\x1a\x17.quiesce.v1.JobProgress\"\x07\x90\x02\x02\xc8\xa5\x19\x08\x30\x01\x12T\n\x0b\x41\x62\x61ndonUndo\x12\x1e.quiesce.v1.AbandonUndoRequest\x1a\x1f.quiesce.v1.AbandonUndoResponse\"\x04\xc8\xa5\x19\x08\x12P\n\x06Upload\x12\x19.quiesce.v1.UploadRequest\x1a\x1a.quiesce.v1.UploadResponse\"\x0b\x90\x02\x02\xc8\xa5\x19\x08\xe0\xa5\x19\x01(\x01\x30\x01\x42\x41\n\nquiesce.v1B\x0fRecoveriesProtoP\x01Z example.com/quiesce/v1;quiescev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bquiesce/v1/recoveries.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x15quiesce/v1/jobs.proto\x1a\x1dquiesce/v1/recovery_job.proto\"7\n\x12\x41\x62\x61ndonUndoRequest\x12\x10\n\x08\x64\x61tabase\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\"\x98\x01\n\x13\x41\x62\x61ndonUndoResponse\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x18\n\x10reopened_classes\x18\x02 \x03(\t\x12\x1c\n\x14reopened_class_count\x18\x05 \x01(\r\x12\x19\n\x11remaining_changes\x18\x03 \x03(\t\x12\x1e\n\x16remaining_change_count\x18\x04 \x01(\r\"\x8c\x01\n\rUploadRequest\x12\x32\n\x06header\x18\x01 \x01(\x0b\x32 .quiesce.v1.UploadRequest.HeaderH\x00\x12\x0e\n\x04\x64\x61ta\x18\x02 \x01(\x0cH\x00\x1a/\n\x06Header\x12\x11\n\tfile_name\x18\x01 \x01(\t\x12\x12\n\npassphrase\x18\x02 \x01(\tB\x06\n\x04part\"B\n\x0eUploadResponse\x12\x12\n\x08received\x18\x01 \x01(\x04H\x00\x12\x13\n\tupload_id\x18\x02 \x01(\tH\x00\x42\x07\n\x05\x65vent2\xfb\x01\n\nRecoveries\x12\x45\n\x03Run\x12\x1a.quiesce.v1.RecoverRequest\x1a\x17.quiesce.v1.JobProgress\"\x07\x90\x02\x02\xc8\xa5\x19\x08\x30\x01\x12T\n\x0b\x41\x62\x61ndonUndo\x12\x1e.quiesce.v1.AbandonUndoRequest\x1a\x1f.quiesce.v1.AbandonUndoResponse\"\x04\xc8\xa5\x19\x08\x12P\n\x06Upload\x12\x19.quiesce.v1.UploadRequest\x1a\x1a.quiesce.v1.UploadResponse\"\x0b\x90\x02\x02\xc8\xa5\x19\x08\xe0\xa5\x19\x01(\x01\x30\x01\x42\x41\n\nquiesce.v1B\x0fRecoveriesProtoP\x01Z example.com/quiesce/v1;quiescev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -43,14 +43,14 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_RECOVERIES'].methods_by_name['Upload']._serialized_options = b'\220\002\002\310\245\031\010\340\245\031\001'
   _globals['_ABANDONUNDOREQUEST']._serialized_start=122
   _globals['_ABANDONUNDOREQUEST']._serialized_end=177
-  _globals['_ABANDONUNDORESPONSE']._serialized_start=179
-  _globals['_ABANDONUNDORESPONSE']._serialized_end=301
-  _globals['_UPLOADREQUEST']._serialized_start=304
-  _globals['_UPLOADREQUEST']._serialized_end=444
-  _globals['_UPLOADREQUEST_HEADER']._serialized_start=389
-  _globals['_UPLOADREQUEST_HEADER']._serialized_end=436
-  _globals['_UPLOADRESPONSE']._serialized_start=446
-  _globals['_UPLOADRESPONSE']._serialized_end=512
-  _globals['_RECOVERIES']._serialized_start=515
-  _globals['_RECOVERIES']._serialized_end=766
+  _globals['_ABANDONUNDORESPONSE']._serialized_start=180
+  _globals['_ABANDONUNDORESPONSE']._serialized_end=332
+  _globals['_UPLOADREQUEST']._serialized_start=335
+  _globals['_UPLOADREQUEST']._serialized_end=475
+  _globals['_UPLOADREQUEST_HEADER']._serialized_start=420
+  _globals['_UPLOADREQUEST_HEADER']._serialized_end=467
+  _globals['_UPLOADRESPONSE']._serialized_start=477
+  _globals['_UPLOADRESPONSE']._serialized_end=543
+  _globals['_RECOVERIES']._serialized_start=546
+  _globals['_RECOVERIES']._serialized_end=797
 # @@protoc_insertion_point(module_scope)

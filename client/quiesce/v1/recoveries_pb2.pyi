@@ -49,31 +49,34 @@ class AbandonUndoResponse(_message.Message):
 
     JOB_ID_FIELD_NUMBER: _builtins.int
     REOPENED_CLASSES_FIELD_NUMBER: _builtins.int
+    REOPENED_CLASS_COUNT_FIELD_NUMBER: _builtins.int
     REMAINING_CHANGES_FIELD_NUMBER: _builtins.int
     REMAINING_CHANGE_COUNT_FIELD_NUMBER: _builtins.int
     job_id: _builtins.str
     """The undo's latest job."""
+    reopened_class_count: _builtins.int
     remaining_change_count: _builtins.int
     """The total number of these changes."""
     @_builtins.property
     def reopened_classes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The classes that were closed to writes."""
+        """The first 20 classes that were closed to writes. `reopened_class_count` is the total."""
 
     @_builtins.property
     def remaining_changes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The first schema changes that the undo has not made, such as `restore index Item.code`."""
+        """The first 20 schema changes that the undo has not made, such as `restore index Item.code`."""
 
     def __init__(
         self,
         *,
         job_id: _builtins.str = ...,
         reopened_classes: _abc.Iterable[_builtins.str] | None = ...,
+        reopened_class_count: _builtins.int = ...,
         remaining_changes: _abc.Iterable[_builtins.str] | None = ...,
         remaining_change_count: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["job_id", b"job_id", "remaining_change_count", b"remaining_change_count", "remaining_changes", b"remaining_changes", "reopened_classes", b"reopened_classes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["job_id", b"job_id", "remaining_change_count", b"remaining_change_count", "remaining_changes", b"remaining_changes", "reopened_class_count", b"reopened_class_count", "reopened_classes", b"reopened_classes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

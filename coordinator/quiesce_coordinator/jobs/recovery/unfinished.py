@@ -14,7 +14,7 @@ from quiesce.v1.jobs_pb2 import JOB_KIND_RECOVERY, Job
 from quiesce.v1.recoveries_pb2 import AbandonUndoResponse
 from quiesce.v1.recovery_job_pb2 import RecoverRequest
 from quiesce_coordinator.cluster_state.job_store import JobStore
-from quiesce_core.recovery.schema.marker import remove_counters
+from quiesce_core.recovery.schema.marker import LISTED_ITEMS, remove_counters
 from quiesce_core.server.daemon_client import DaemonClient
 
 
@@ -73,10 +73,12 @@ async def _abandon_once(client: DaemonClient, name: str, *, dry_run: bool) -> Ab
     # The marker counts an index as restored once its build has started.
     failed_builds = [f"restore index {index.name}" for index in definition.indexes if index.build.failure]
     failed_builds = [change for change in failed_builds if change not in marker.remaining_changes]
+    closed_classes = list_closed_classes(Schema(definition))
     return AbandonUndoResponse(
         job_id=marker.job_id,
-        reopened_classes=list_closed_classes(Schema(definition)),
-        remaining_changes=[*failed_builds, *marker.remaining_changes],
+        reopened_classes=closed_classes[:LISTED_ITEMS],
+        reopened_class_count=len(closed_classes),
+        remaining_changes=[*failed_builds, *marker.remaining_changes][:LISTED_ITEMS],
         remaining_change_count=len(failed_builds) + marker.remaining_change_count,
     )
 

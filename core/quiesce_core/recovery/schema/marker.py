@@ -14,7 +14,8 @@ from quiesce.v1.recovery_job_pb2 import RecoverRequest
 from quiesce_core.recovery.schema.tracing import ItemKind, split_definition
 from quiesce_core.recovery.undo_ids import UNDO_MARKER_LEVEL, derive_undo_id
 
-_LISTED_CHANGES = 20
+# The number of schema changes, and of classes, that the reports of an unfinished undo name.
+LISTED_ITEMS = 20
 
 
 @dataclass(frozen=True)
@@ -65,7 +66,7 @@ class UndoRun:
             statement_ids=[*earlier_ids, self.statement_id],
             closed_clusters=sorted(closed_clusters),
             request=_build_finishing_request(self.request).SerializeToString(),
-            remaining_changes=remaining_changes[:_LISTED_CHANGES],
+            remaining_changes=remaining_changes[:LISTED_ITEMS],
             remaining_change_count=len(remaining_changes),
         )
 

@@ -153,7 +153,10 @@ def _abandon_undo(output: Output, coordinator: str, database: str, *, dry_run: b
 def _describe_abandoned(verb: str, database: str, state: AbandonUndoResponse) -> str:
     lines = [f"{verb} undo {state.job_id} in `{database}`. The records and the schema stay partly reverted."]
     if state.reopened_classes:
-        lines.append(f"These classes are reopened for writes: {', '.join(state.reopened_classes)}.")
+        names = ", ".join(state.reopened_classes)
+        if unlisted_count := state.reopened_class_count - len(state.reopened_classes):
+            names += f", and {unlisted_count:,} more"
+        lines.append(f"These classes are reopened for writes: {names}.")
     if state.remaining_changes:
         lines.append("The undo has not made these schema changes:")
         lines += (f"  {change}" for change in state.remaining_changes)
