@@ -6,6 +6,7 @@ import json
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from datetime import UTC, tzinfo
+from typing import Protocol
 from zoneinfo import ZoneInfo
 
 import msgspec
@@ -17,6 +18,18 @@ from quiesce.v1.databases_pb2 import ClassDefinition, Database, IndexDefinition,
 
 # The key in Database.preserved that stores the time zone name as a JSON string. The default is UTC.
 TIME_ZONE_SECTION = "timeZone"
+
+
+class InheritingClass(Protocol):
+    """What the functions about inheritance need of a class: a `ClassDefinition`, or the nodes' compiled form."""
+
+    @property
+    def name(self) -> str:
+        """The name in its declared capitalization."""
+
+    @property
+    def super_classes(self) -> Iterable[str]:
+        """The names of the direct superclasses."""
 
 
 class Schema:
@@ -59,11 +72,7 @@ class Schema:
     @cached_attribute
     def subclasses(self) -> dict[str, list[str]]:
         """The direct subclasses of each superclass. All names are in lower case."""
-        subclasses: dict[str, list[str]] = {}
-        for name, definition in self.classes.items():
-            for parent in definition.super_classes:
-                subclasses.setdefault(to_lower_case(parent), []).append(name)
-        return subclasses
+        return group_subclasses(self.classes)
 
     @cached_attribute
     def indexes(self) -> dict[str, IndexDefinition]:
@@ -102,19 +111,14 @@ class Schema:
         """A hash of all that completing a record depends on. It is the same for all schemas without properties."""
         if not self.has_value_rules:
             return b"\0"
-        classes = [
-            [definition.name, list(definition.super_classes), list(definition.cluster_ids)]
-            + [
-                [declared.name, declared.type, declared.linked_class, declared.linked_type, _get_default(declared)]
-                for declared in definition.properties
-            ]
-            for definition in self.definition.classes
-        ]
-        indexes = [
-            [index.name, index.class_name, [[field.name, field.key_type] for field in index.fields]]
-            for index in self.definition.indexes
-        ]
-        return hashlib.sha256(json.dumps([self.time_zone_name, classes, indexes]).encode()).digest()[:16]
+        classes, indexes = self.encode_value_rules()
+        return hashlib.sha256(f"[{json.dumps(self.time_zone_name)}, {classes}, {indexes}]".encode()).digest()[:16]
+
+    def encode_value_rules(self) -> tuple[str, str]:
+        """Return the rules of the classes and of the indexes, each as a JSON array."""
+        classes = list(map(describe_class_rules, self.definition.classes))
+        indexes = list(map(describe_index_rules, self.definition.indexes))
+        return json.dumps(classes), json.dumps(indexes)
 
     def find_class(self, name: str) -> ClassDefinition | None:
         """Look up a class by name. Return None if it does not exist."""
@@ -144,14 +148,7 @@ class Schema:
 
     def collect_descendants(self, class_names: Iterable[str]) -> set[str]:
         """Return the direct and indirect subclasses of the given classes. All names are in lower case."""
-        descendants: set[str] = set()
-        # Visit each class only once, because with multiple inheritance the paths to a class can double at each level.
-        frontier = set(class_names)
-        while frontier:
-            children = {child for name in frontier for child in self.subclasses.get(name, ())}
-            frontier = children - descendants
-            descendants |= frontier
-        return descendants
+        return collect_descendants(self.subclasses, class_names)
 
     def get_subclass_names(self, class_name: str) -> frozenset[str]:
         """Return the lower-case names of a class and its subclasses.
@@ -238,6 +235,41 @@ class Schema:
         adjusted._count_changes = self._count_changes.copy()  # noqa: SLF001  the same class
         adjusted._count_changes.update(count_changes)  # noqa: SLF001
         return adjusted
+
+
+def group_subclasses(classes: Mapping[str, InheritingClass]) -> dict[str, list[str]]:
+    """Return the direct subclasses of each superclass. All names are in lower case, also the keys of `classes`."""
+    subclasses: dict[str, list[str]] = {}
+    for name, definition in classes.items():
+        for parent in definition.super_classes:
+            subclasses.setdefault(to_lower_case(parent), []).append(name)
+    return subclasses
+
+
+def collect_descendants(subclasses: Mapping[str, list[str]], class_names: Iterable[str]) -> set[str]:
+    """Return the direct and indirect subclasses of some classes, given the result of `group_subclasses`."""
+    descendants: set[str] = set()
+    # Visit each class only once, because with multiple inheritance the paths to a class can double at each level.
+    frontier = set(class_names)
+    while frontier:
+        children = {child for name in frontier for child in subclasses.get(name, ())}
+        frontier = children - descendants
+        descendants |= frontier
+    return descendants
+
+
+def describe_class_rules(definition: ClassDefinition) -> list[object]:
+    """Return what a class contributes to `Schema.value_rules_digest`."""
+    properties = [
+        [declared.name, declared.type, declared.linked_class, declared.linked_type, _get_default(declared)]
+        for declared in definition.properties
+    ]
+    return [definition.name, definition.super_classes[:], definition.cluster_ids[:], *properties]
+
+
+def describe_index_rules(index: IndexDefinition) -> list[object]:
+    """Return what an index contributes to `Schema.value_rules_digest`."""
+    return [index.name, index.class_name, [[field.name, field.key_type] for field in index.fields]]
 
 
 def _get_default(declared: PropertyDefinition) -> str | None:

@@ -6,13 +6,14 @@ nodes would reject a schema, before they write anything.
 
 import re
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import dataclass, field
+from operator import attrgetter
 
 from quiesce.errors import DefinitionTooLarge, InvalidDatabaseName, InvalidSchemaChange, UnknownClass
 from quiesce.indexing import fill_index_field_defaults, is_updated_by_writes
-from quiesce.limits import DEFINITION_BYTES, PATTERN_BYTES
-from quiesce.records.schema import Schema
+from quiesce.limits import DEFINITION_BYTES
+from quiesce.records.schema import Schema, collect_descendants, group_subclasses
 from quiesce.records.types import ENGINE_CLUSTERS, MAX_CHOSEN_POSITION, MAX_CLUSTER_ID
 from quiesce.unicode import is_printable, strip_spaces, to_lower_case, to_upper_case
 from quiesce.v1.databases_pb2 import (
@@ -32,33 +33,27 @@ from quiesce.v1.databases_pb2 import (
     ReserveIds,
     SchemaChange,
 )
+from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.schema.constraints import PROPERTY_TYPES, find_bound_problem
-from quiesce_core.schema.patterns import list_class_patterns
+from quiesce_core.schema.inheritance import find_super_class_problem
+from quiesce_core.schema.parts import ClassPart, ClusterPart, IndexPart, Part, append_parts
 from quiesce_core.schema.write_budget import WriteBudget
 
 # The property attributes that determine how index keys are encoded.
 KEY_ATTRIBUTES = ("type", "linked_type", "collate")
-# The maximum number of direct and indirect superclasses, because a write to a class reads all of them.
-MAX_SUPER_CLASSES = 200
 _MAINTAINED_INDEX_TYPES = ("UNIQUE", "NOTUNIQUE", "DICTIONARY")
 _NAME_BYTES = 512
 _DATABASE_NAME = re.compile(r"[A-Za-z0-9$_-]{1,128}")
 
 
-def measure_definition_bytes(database: Database) -> int:
-    """Return the size of a definition in bytes: its message, and the automata of its regular expressions."""
-    return database.ByteSize() + len(list_class_patterns(database.classes)) * PATTERN_BYTES
-
-
-def check_definition_size(database: Database) -> None:
+def check_definition_size(schema: CompiledSchema) -> None:
     """Check that a definition fits into one message. Raises DefinitionTooLarge."""
-    size = measure_definition_bytes(database)
-    if size > DEFINITION_BYTES:
-        raise DefinitionTooLarge(database=database.name, size=size, unit="bytes", limit=DEFINITION_BYTES)
+    if schema.size > DEFINITION_BYTES:
+        raise DefinitionTooLarge(database=schema.name, size=schema.size, unit="bytes", limit=DEFINITION_BYTES)
 
 
 def change_schema(
-    database: Database,
+    database: Database | CompiledSchema,
     changes: Iterable[SchemaChange],
     *,
     next_cluster: int,
@@ -67,20 +62,18 @@ def change_schema(
 ) -> SchemaResult:
     """Apply changes in order to a copy of `database`, and return the new definition and its effects on the data.
 
-    `next_cluster` and `next_index` are the next record cluster id and index id that have never been used.
+    `next_cluster` and `next_index` are the next record cluster id and index id that have never been used. A caller
+    that has the compiled schema should pass it, because that saves compiling it again.
 
     Raises:
         InvalidSchemaChange, UnknownClass: one of the changes is invalid, so none is applied.
         BatchTooLarge: the lookups that the changes need exceed the `budget`.
     """
-    message = Database()
-    message.CopyFrom(database)
-    editor = _SchemaEditor(SchemaResult(message, next_cluster, next_index), budget)
+    schema = database if isinstance(database, CompiledSchema) else CompiledSchema(database)
+    editor = _SchemaEditor(schema, next_cluster, next_index, budget)
     for change in changes:
         editor.apply(change)
-    editor.check_super_classes()
-    editor.sort_definitions()
-    return editor.result
+    return editor.finish()
 
 
 def replace_definition(database: Database, target: Database, *, next_cluster: int, next_index: int) -> SchemaResult:
@@ -100,7 +93,7 @@ def replace_definition(database: Database, target: Database, *, next_cluster: in
         message.ClearField(name)
     message.preserved.update(target.preserved)
 
-    editor = _SchemaEditor(SchemaResult(message, next_cluster, next_index))
+    editor = _SchemaEditor(CompiledSchema(message), next_cluster, next_index)
     # The old definitions may come from an import, and use features that ordinary clients cannot create.
     editor.importing = True
     for cluster in target.clusters:
@@ -113,10 +106,8 @@ def replace_definition(database: Database, target: Database, *, next_cluster: in
             editor.keep_index(existing_indexes.pop(index.id))
         else:
             editor.create_index(index)
-    editor.check_super_classes()
-    editor.sort_definitions()
 
-    result = editor.result
+    result = editor.finish()
     old_clusters = {cluster.id for cluster in database.clusters}
     result.created_clusters -= old_clusters
     result.dropped_clusters = sorted(old_clusters - editor.clusters_by_id.keys())
@@ -154,14 +145,13 @@ def build_new_database(name: str, database_id: int, *, importing: bool) -> Schem
     check_database_name(name)
     message = Database(name=name, id=database_id)
     message.state = DatabaseState.DATABASE_STATE_IMPORTING if importing else DatabaseState.DATABASE_STATE_ONLINE
-    editor = _SchemaEditor(SchemaResult(message, next_cluster=0, next_index=1))
+    editor = _SchemaEditor(CompiledSchema(message), next_cluster=0, next_index=1)
     if not importing:
         for cluster_id, cluster in enumerate(("internal", "index", "manindex", "default", "v", "e")):
             editor.create_cluster(RecordCluster(id=cluster_id, name=cluster))
         for cluster_id, class_name in ((4, "V"), (5, "E")):
             editor.create_class(ClassDefinition(name=class_name, cluster_ids=[cluster_id]))
-    editor.sort_definitions()
-    return editor.result
+    return editor.finish()
 
 
 @dataclass(slots=True)
@@ -180,24 +170,31 @@ class SchemaResult:
 
 
 class _SchemaEditor:
-    """Edits `result.message` in place. `apply` dispatches to the method named after each `SchemaChange` field."""
+    """Builds the next version of a schema. `apply` dispatches to the method named after each `SchemaChange` field.
 
-    def __init__(self, result: SchemaResult, budget: WriteBudget | None = None) -> None:
+    The tables begin with the compiled parts of `schema`. A part is replaced by a message when a change needs it, so
+    the parts that no change mentions are never decoded, and `finish` copies their bytes.
+    """
+
+    def __init__(
+        self, schema: CompiledSchema, next_cluster: int, next_index: int, budget: WriteBudget | None = None
+    ) -> None:
+        parts = schema.parts
         self.budget = budget or WriteBudget(enforced=False)
-        self.result = result
-        self.message = result.message
+        self.message = parts.copy_header()
+        self.result = SchemaResult(self.message, next_cluster, next_index)
         # Record cluster ids by lower-case name.
-        self.clusters = {to_lower_case(cluster.name): cluster.id for cluster in self.message.clusters}
-        # `sort_definitions` writes these back to the message, so that removing one needs no linear search.
-        self.clusters_by_id = {cluster.id: cluster for cluster in self.message.clusters}
-        self.indexes = {index.name for index in self.message.indexes}
+        self.clusters = {cluster.lower_name: cluster.id for cluster in parts.clusters}
+        self.clusters_by_id: dict[int, ClusterPart | RecordCluster] = {part.id: part for part in parts.clusters}
+        # The classes by lower-case name.
+        self.classes: dict[str, ClassPart | ClassDefinition] = dict(schema.class_parts)
+        self.indexes: dict[str, IndexPart | IndexDefinition] = {part.name: part for part in parts.indexes}
         # Record clusters that an import is filling.
-        self.importing_clusters = {cluster.id for cluster in self.message.clusters if cluster.importing}
+        self.importing_clusters = {cluster.id for cluster in parts.clusters if cluster.importing}
         # A cache of property names by class name, filled when a property is added to the class.
         self.properties: dict[str, set[str]] = {}
         # Class names by record cluster id.
-        self.owners = {number: owner.name for owner in self.message.classes for number in owner.cluster_ids}
-        self.classes = {to_lower_case(definition.name): definition for definition in self.message.classes}
+        self.owners = {number: owner.name for owner in parts.classes for number in owner.cluster_ids}
         # Whether the definitions come from an export, and so may use features that are preserved but not supported.
         self.importing = self.message.state == DatabaseState.DATABASE_STATE_IMPORTING
 
@@ -262,7 +259,10 @@ class _SchemaEditor:
         cluster_id = self.clusters.get(to_lower_case(name))
         if cluster_id is None:
             raise self.build_error(f"there is no record cluster `{name}`")
-        return self.clusters_by_id[cluster_id]
+        cluster = self.clusters_by_id[cluster_id]
+        if isinstance(cluster, ClusterPart):
+            cluster = self.clusters_by_id[cluster_id] = RecordCluster.FromString(cluster.encoded)
+        return cluster
 
     def publish_cluster(self, name: str) -> None:
         self._get_cluster(name).importing = False
@@ -345,12 +345,10 @@ class _SchemaEditor:
         # Add the class without its properties, and then add them one at a time so that each is validated.
         properties = list(definition.properties)
         del definition.properties[:]
-        added = self.message.classes.add()
-        added.CopyFrom(definition)
         for property_definition in properties:
-            self._add_property(added, property_definition)
-        self.classes[to_lower_case(name)] = added
-        self.owners.update(dict.fromkeys(added.cluster_ids, added.name))
+            self._add_property(definition, property_definition)
+        self.classes[to_lower_case(name)] = definition
+        self.owners.update(dict.fromkeys(definition.cluster_ids, name))
 
     def _create_class_cluster(self, class_name: str) -> int:
         base = name = to_lower_case(class_name)
@@ -388,18 +386,20 @@ class _SchemaEditor:
         definition = self._get_class(name)
         lower_name = to_lower_case(name)
         subclasses = [
-            other.name for other in self.message.classes if lower_name in map(to_lower_case, other.super_classes)
+            other.name
+            for other in self.classes.values()
+            if other.super_classes and lower_name in map(to_lower_case, other.super_classes)
         ]
         if subclasses:
             raise self.build_error(
                 f"class `{definition.name}` has subclasses: {', '.join(subclasses)}; drop them first"
             )
-        self._remove_indexes({index.name for index in self.message.indexes if index.class_name == definition.name})
+        for index in reversed(self._list_own_indexes(definition)):
+            self.drop_index(index.name)
         for cluster_id in list(definition.cluster_ids):
             self._remove_cluster(cluster_id)
         self.properties.pop(definition.name, None)
-        self.message.classes.remove(definition)
-        self.classes = {to_lower_case(remaining.name): remaining for remaining in self.message.classes}
+        del self.classes[lower_name]
 
     # --- properties
 
@@ -433,9 +433,8 @@ class _SchemaEditor:
             raise self.build_error(f"class `{definition.name}` has no property `{change.name}`")
         index_names = [
             index.name
-            for index in self.message.indexes
-            if index.class_name == definition.name
-            and any(index_field.name == change.name for index_field in index.fields)
+            for index in self._list_own_indexes(definition)
+            if any(index_field.name == change.name for index_field in index.fields)
         ]
         if index_names:
             raise self.build_error(
@@ -454,10 +453,9 @@ class _SchemaEditor:
         """
         name = self._validate_name("index", requested.name)
         if name in self.indexes:
-            existing = next(other for other in self.message.indexes if other.name == name)
-            if not existing.build.failure:
+            if not self._get_index(name).build.failure:
                 raise self.build_error(f"index `{name}` already exists")
-            # Finding and dropping the old index both scan the index list, which counts towards the command's CPU limit.
+            # This is more than the work, but changing a price needs a new cluster level.
             self.budget.pay_for_search(2 * len(self.indexes))
             self.drop_index(name)
 
@@ -484,8 +482,7 @@ class _SchemaEditor:
 
         index.id = self.result.next_index
         self.result.next_index += 1
-        self.message.indexes.append(index)
-        self.indexes.add(name)
+        self.indexes[name] = index
         self.result.created_indexes.add(index.id)
 
     def keep_index(self, index: IndexDefinition) -> None:
@@ -494,8 +491,7 @@ class _SchemaEditor:
             raise self.build_error(f"index `{index.name}` already exists")
         if index.class_name:
             self._get_class(index.class_name)
-        self.message.indexes.append(index)
-        self.indexes.add(index.name)
+        self.indexes[index.name] = index
 
     def _find_property(self, class_name: str, name: str) -> PropertyDefinition | None:
         """Find a property in a class or its nearest superclass, charging the search to the budget."""
@@ -503,9 +499,9 @@ class _SchemaEditor:
         queue = deque([to_lower_case(class_name)])
         while queue:
             current = queue.popleft()
-            definition = self.classes.get(current)
-            if definition is None or current in visited:
+            if current not in self.classes or current in visited:
                 continue
+            definition = self._get_class(self.classes[current].name)
             visited.add(current)
             self.budget.pay_for_search(len(definition.properties) + sum(map(len, definition.super_classes)))
             for declared in definition.properties:
@@ -517,17 +513,26 @@ class _SchemaEditor:
     def drop_index(self, name: str) -> None:
         if name not in self.indexes:
             raise self.build_error(f"there is no index `{name}`")
-        self._remove_indexes({name})
+        index_id = self.indexes.pop(name).id
+        if index_id in self.result.created_indexes:
+            self.result.created_indexes.remove(index_id)
+        else:
+            self.result.dropped_indexes.append(index_id)
 
-    def _remove_indexes(self, names: set[str]) -> None:
-        ids_by_position = {i: index.id for i, index in enumerate(self.message.indexes) if index.name in names}
-        self.indexes -= names
-        for position, index_id in reversed(ids_by_position.items()):
-            del self.message.indexes[position]
-            if index_id in self.result.created_indexes:
-                self.result.created_indexes.remove(index_id)
-            else:
-                self.result.dropped_indexes.append(index_id)
+    def _get_index(self, name: str) -> IndexDefinition:
+        index = self.indexes[name]
+        if isinstance(index, IndexPart):
+            index = self.indexes[name] = IndexDefinition.FromString(index.encoded)
+        return index
+
+    def _list_indexes(self, class_names: set[str]) -> list[IndexDefinition]:
+        """Return the indexes that are defined on some classes, whose names are in lower case."""
+        names = [name for name, index in self.indexes.items() if to_lower_case(index.class_name) in class_names]
+        return list(map(self._get_index, names))
+
+    def _list_own_indexes(self, definition: ClassDefinition) -> list[IndexDefinition]:
+        names = [name for name, index in self.indexes.items() if index.class_name == definition.name]
+        return list(map(self._get_index, names))
 
     # --- altering existing definitions
 
@@ -550,14 +555,57 @@ class _SchemaEditor:
     def alter_property(self, change: AlterProperty) -> None:
         definition = self._get_class(change.class_name)
         new_property = change.property
-        problem = find_property_problem(self.message, definition, new_property)
+        problem = self._find_property_problem(definition, new_property)
         if problem:
             raise self.build_error(problem)
         old_property = next(existing for existing in definition.properties if existing.name == new_property.name)
         old_property.CopyFrom(new_property)
 
+    def _find_property_problem(self, definition: ClassDefinition, new_property: PropertyDefinition) -> str:
+        """Return why a property of the class `definition` cannot be altered to `new_property`, or "" if it can.
+
+        The property must exist, and its new type, bounds and pattern must be valid. Attributes that determine index
+        keys cannot change while an index on the class or a subclass uses the property.
+        """
+        old_property = next(
+            (declared for declared in definition.properties if declared.name == new_property.name), None
+        )
+        if old_property is None:
+            return f"class `{definition.name}` has no property `{new_property.name}`"
+        if to_upper_case(new_property.type) not in PROPERTY_TYPES:
+            return f"property `{new_property.name}`: unknown type `{new_property.type}`"
+        problem = find_bound_problem(new_property, old_property)
+        if problem:
+            return f"property `{new_property.name}`: {problem}"
+
+        changed_attributes = []
+        for attribute in KEY_ATTRIBUTES:
+            old_value = _normalize_key_attribute(getattr(old_property, attribute))
+            new_value = _normalize_key_attribute(getattr(new_property, attribute))
+            if old_value != new_value:
+                changed_attributes.append(attribute)
+        if not changed_attributes:
+            return ""
+
+        class_names = {to_lower_case(definition.name)}
+        class_names |= collect_descendants(group_subclasses(self.classes), class_names)
+        index_names = [
+            index.name
+            for index in self._list_indexes(class_names)
+            if is_updated_by_writes(index)
+            and any(index_field.name == new_property.name for index_field in index.fields)
+        ]
+        if index_names:
+            attributes = ", ".join(attribute.replace("_", " ") for attribute in changed_attributes)
+            return (
+                f"the indexes {', '.join(index_names)} depend on the {attributes} of property `{new_property.name}`; "
+                "drop them first"
+            )
+        return ""
+
     def alter_cluster(self, change: AlterRecordCluster) -> None:
-        cluster_id = self._get_cluster(change.name).id
+        cluster = self._get_cluster(change.name)
+        cluster_id = cluster.id
         name = self._validate_name("cluster", change.new_name)
         if not ENGINE_CLUSTERS.isdisjoint((to_lower_case(change.name), to_lower_case(name))):
             # Exports would start to skip these records, or OrientDB would find foreign records among its own.
@@ -568,7 +616,7 @@ class _SchemaEditor:
             raise self.build_error(f"record cluster `{name}` already exists")
         del self.clusters[to_lower_case(change.name)]
         self.clusters[to_lower_case(name)] = cluster_id
-        self.clusters_by_id[cluster_id].name = name
+        cluster.name = name
 
     # --- other changes
 
@@ -578,32 +626,49 @@ class _SchemaEditor:
         elif change.section in self.message.preserved:
             del self.message.preserved[change.section]
 
-    def check_super_classes(self) -> None:
-        """Validate inheritance. This runs after all changes, because a class may precede its superclass."""
+    def finish(self) -> SchemaResult:
+        """Validate inheritance, and build the definition. This is the last step, because a superclass may come late."""
         problem = find_super_class_problem(self.classes)
         if problem:
             raise self.build_error(problem)
+        self._respell_super_classes()
+        append_parts(
+            self.message,
+            clusters=_encode_sorted(self.clusters_by_id.values(), "id"),
+            classes=_encode_sorted(self.classes.values(), "name"),
+            indexes=_encode_sorted(self.indexes.values(), "name"),
+        )
+        return self.result
 
-    def sort_definitions(self) -> None:
-        """Sort the definitions once, at the end. Sorting after each change would take minutes for a large schema.
-
-        This must be the last step, because sorting moves the messages and invalidates references to them.
-        """
-        self.message.ClearField("clusters")
-        self.message.clusters.extend(cluster for _, cluster in sorted(self.clusters_by_id.items()))
-        self.message.classes.sort(key=lambda definition: definition.name)
-        self.message.indexes.sort(key=lambda index: index.name)
+    def _respell_super_classes(self) -> None:
+        """Give each superclass name the capitalization with which that class was declared."""
+        spellings = {parent for definition in self.classes.values() for parent in definition.super_classes}
+        declared_names = {parent: self.classes[to_lower_case(parent)].name for parent in spellings}
+        misspelled = {parent for parent, declared_name in declared_names.items() if parent != declared_name}
+        if not misspelled:
+            return
+        for name in [child.name for child in self.classes.values() if misspelled.intersection(child.super_classes)]:
+            parents = self._get_class(name).super_classes
+            parents[:] = [declared_names[parent] for parent in parents]
 
     def _get_class(self, name: str) -> ClassDefinition:
-        definition = self.classes.get(to_lower_case(name))
+        lower_name = to_lower_case(name)
+        definition = self.classes.get(lower_name)
         if definition is None:
             raise UnknownClass(class_name=name, database=self.message.name)
+        if isinstance(definition, ClassPart):
+            definition = self.classes[lower_name] = ClassDefinition.FromString(definition.encoded)
         return definition
 
     def _validate_name(self, kind: str, name: str) -> str:
         if not name or len(name.encode()) > _NAME_BYTES or name != strip_spaces(name) or not is_printable(name):
             raise self.build_error(f"`{name}` is not a valid {kind} name")
         return name
+
+
+def _encode_sorted(items: Iterable[Part | RecordCluster | ClassDefinition | IndexDefinition], key: str) -> list[bytes]:
+    ordered = sorted(items, key=attrgetter(key))
+    return [item.encoded if isinstance(item, Part) else item.SerializeToString() for item in ordered]
 
 
 def build_altered_class(definition: ClassDefinition, requested: ClassDefinition) -> ClassDefinition:
@@ -618,111 +683,5 @@ def build_altered_class(definition: ClassDefinition, requested: ClassDefinition)
     return altered
 
 
-def find_property_problem(database: Database, definition: ClassDefinition, new_property: PropertyDefinition) -> str:
-    """Return why a property of the class `definition` cannot be altered to `new_property`, or "" if it can.
-
-    The property must exist, and its new type, bounds and pattern must be valid. Attributes that determine index keys
-    cannot change while an index on the class or a subclass uses the property.
-    """
-    old_property = next((declared for declared in definition.properties if declared.name == new_property.name), None)
-    if old_property is None:
-        return f"class `{definition.name}` has no property `{new_property.name}`"
-    if to_upper_case(new_property.type) not in PROPERTY_TYPES:
-        return f"property `{new_property.name}`: unknown type `{new_property.type}`"
-    problem = find_bound_problem(new_property, old_property)
-    if problem:
-        return f"property `{new_property.name}`: {problem}"
-
-    changed_attributes = []
-    for attribute in KEY_ATTRIBUTES:
-        old_value = _normalize_key_attribute(getattr(old_property, attribute))
-        new_value = _normalize_key_attribute(getattr(new_property, attribute))
-        if old_value != new_value:
-            changed_attributes.append(attribute)
-    if not changed_attributes:
-        return ""
-
-    class_names = Schema(database).get_subclass_names(definition.name)
-    index_names = [
-        index.name
-        for index in database.indexes
-        if is_updated_by_writes(index)
-        and to_lower_case(index.class_name) in class_names
-        and any(index_field.name == new_property.name for index_field in index.fields)
-    ]
-    if index_names:
-        attributes = ", ".join(attribute.replace("_", " ") for attribute in changed_attributes)
-        return (
-            f"the indexes {', '.join(index_names)} depend on the {attributes} of property `{new_property.name}`; "
-            "drop them first"
-        )
-    return ""
-
-
 def _normalize_key_attribute(value: str) -> str:
     return to_upper_case(value) or "DEFAULT"
-
-
-def find_super_class_problem(classes: Mapping[str, ClassDefinition]) -> str:
-    """Describe the first missing superclass, inheritance cycle or oversized hierarchy. Return "" if there is none.
-
-    As a side effect, each superclass name is changed to the capitalization with which that class was declared.
-
-    Args:
-        classes: definitions by lower-case name.
-    """
-    for definition in classes.values():
-        for i, parent in enumerate(definition.super_classes):
-            super_class = classes.get(to_lower_case(parent))
-            if super_class is None:
-                return f"class `{definition.name}` extends `{parent}`, which does not exist"
-            definition.super_classes[i] = super_class.name
-
-    ancestors_by_class: dict[str, set[str]] = {}
-    for name in classes:
-        problem = _find_inheritance_problem(classes, name, ancestors_by_class)
-        if problem:
-            return problem
-    return ""
-
-
-def collect_ancestors(classes: Mapping[str, ClassDefinition], names: Iterable[str]) -> dict[str, set[str]]:
-    """Map the named classes of a valid schema to their direct and indirect superclasses, all in lower case."""
-    ancestors_by_class: dict[str, set[str]] = {}
-    for name in names:
-        _find_inheritance_problem(classes, name, ancestors_by_class)
-    return ancestors_by_class
-
-
-def _find_inheritance_problem(
-    classes: Mapping[str, ClassDefinition], name: str, ancestors_by_class: dict[str, set[str]]
-) -> str:
-    """Describe an inheritance cycle or an excess of superclasses above the class `name`, or return "" if it is valid.
-
-    This is a depth-first search. It stores all superclasses of each finished class in `ancestors_by_class`, which
-    callers share between calls. All names are in lower case.
-    """
-    entered_classes: set[str] = set()
-    # The stack is explicit, because an inheritance chain may exceed Python's recursion limit. Each class is pushed
-    # twice: first to enter it, and then to finish it once its parents are done.
-    stack = [(name, False)]
-    while stack:
-        current, parents_done = stack.pop()
-        if current in ancestors_by_class:
-            continue
-        parents = {to_lower_case(parent) for parent in classes[current].super_classes}
-        if parents_done:
-            ancestors = parents.union(*(ancestors_by_class[parent] for parent in parents))
-            if len(ancestors) > MAX_SUPER_CLASSES:
-                return f"class `{classes[current].name}` has more than {MAX_SUPER_CLASSES} superclasses"
-            ancestors_by_class[current] = ancestors
-            continue
-
-        entered_classes.add(current)
-        stack.append((current, True))
-        for parent in sorted(parents.difference(ancestors_by_class)):
-            # A class that was entered but not finished is on the current path, so this is a cycle.
-            if parent in entered_classes:
-                return f"class `{classes[parent].name}` would be its own superclass"
-            stack.append((parent, False))
-    return ""

@@ -29,7 +29,7 @@ _STORED_BYTE = 8
 _TEMPORARY_LINK = 1_500
 # This price bounds memory rather than time, because the leader holds each outcome until it has sent the response.
 _REPEATED_RECORD = 2_000
-# A class is compiled once per schema version. Every write pays anyway, because a restarted replica must recompile it.
+# A class is compiled only when it changes. Every write pays anyway, because a restarted replica must recompile it.
 _CLASS = 150_000
 _DEFINITION_BYTE = 600
 # A field in the decoder that is generated for a class. Its definition may take only a few bytes.
@@ -82,7 +82,7 @@ _EDGE_LABEL = 1_000
 # Looking up a vertex by key. The price per field covers a key of up to _SHORT_KEY_BYTES.
 _VERTEX_KEY_FIELD = 8_000
 _SHORT_KEY_BYTES = 48
-# The parts of a definition. Each schema change checks, copies and stores all of them.
+# The parts of a definition. Each schema change stores all of them, and compiles them if the node has restarted.
 _DEFINED_NAME = 18_000
 _DEFINED_PROPERTY = 14_000
 _DEFINED_CLASS = 40_000
@@ -252,13 +252,13 @@ class WriteBudget:
         excess_bytes = sum(size - _SHORT_KEY_BYTES for size in map(len, json_keys) if size > _SHORT_KEY_BYTES)
         self._pay(len(json_keys) * len(index.fields) * _VERTEX_KEY_FIELD + excess_bytes * _KEY_DIGIT)
 
-    def pay_for_schema_changes(self, database: Database, changes: Sequence[SchemaChange]) -> None:
-        """Pay for schema changes, each of which counts as an operation."""
+    def pay_for_schema_changes(self, definition_price: int, changes: Sequence[SchemaChange]) -> None:
+        """Pay for changes to a definition that has the given price. Each change counts as an operation."""
         self._operations += len(changes)
         for change in changes:
             self._pay(_price_schema_change(change))
         if searches := sum(change.WhichOneof("change") in _SEARCHING_CHANGES for change in changes):
-            self._pay(searches * (price_definition(database) + self.spent) // _SEARCH_DIVISOR)
+            self._pay(searches * (definition_price + self.spent) // _SEARCH_DIVISOR)
 
     def pay_for_search(self, names: int) -> None:
         """Pay for searching the given number of names or ids in a definition."""
@@ -370,48 +370,46 @@ def price_repeated_outcome(records: int) -> int:
     return records * _REPEATED_RECORD
 
 
-def price_definition(database: Database) -> int:
-    """Return the work that every schema change causes just because of the size of the database definition."""
-    return (
-        sum(_price_name(cluster.name) for cluster in database.clusters)
-        + sum(map(_price_class, database.classes))
-        + sum(map(_price_index, database.indexes))
-        + len(database.preserved) * _DEFINED_NAME
-    )
+def price_sections(database: Database) -> int:
+    """Return what the preserved sections add to the price of a definition."""
+    return len(database.preserved) * _DEFINED_NAME
 
 
 def _price_schema_change(change: SchemaChange) -> int:
-    """Charge only what the change adds to `price_definition`.
+    """Charge only what the change adds to the price of the definition.
 
     A recovery can therefore create all classes, or all indexes, in one request.
     """
     if change.HasField("create_index"):
-        return _price_index(change.create_index)
+        return price_index(change.create_index)
     if change.HasField("create_class") or change.HasField("alter_class"):
         definition = change.create_class if change.HasField("create_class") else change.alter_class.definition
-        price = _price_class(definition)
+        price = price_class(definition)
         if not definition.abstract and not definition.cluster_ids:
             # The class also gets a new record cluster.
-            price += _price_name(definition.name)
+            price += price_name(definition.name)
         return price
     if change.HasField("create_property"):
         return _DEFINED_PROPERTY
     # For any change other than `create_cluster`, the name is empty, which gives the base price.
-    return _price_name(change.create_cluster.name)
+    return price_name(change.create_cluster.name)
 
 
-def _price_class(definition: ClassDefinition) -> int:
-    names_price = _DEFINED_CLASS + _price_name(definition.name) + sum(map(_price_name, definition.super_classes))
+def price_class(definition: ClassDefinition) -> int:
+    """Return what a class adds to the price of a definition."""
+    names_price = _DEFINED_CLASS + price_name(definition.name) + sum(map(price_name, definition.super_classes))
     return names_price + len(definition.properties) * _DEFINED_PROPERTY + definition.ByteSize() * _DEFINED_BYTE
 
 
-def _price_index(index: IndexDefinition) -> int:
+def price_index(index: IndexDefinition) -> int:
+    """Return what an index adds to the price of a definition."""
     # The quadratic term keeps an index below 500 fields, because a build compares each with every key in a record.
     fields_price = len(index.fields) * _DEFINED_NAME + len(index.fields) ** 2 * _KEY
-    return _price_name(index.class_name) + fields_price + index.ByteSize() * _DEFINED_BYTE
+    return price_name(index.class_name) + fields_price + index.ByteSize() * _DEFINED_BYTE
 
 
-def _price_name(name: str) -> int:
+def price_name(name: str) -> int:
+    """Return what a name, or a record cluster with that name, adds to the price of a definition."""
     return _DEFINED_NAME + (0 if name.isascii() else len(name) * _DEFINED_FOLDED_CHARACTER)
 
 

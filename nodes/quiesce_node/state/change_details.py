@@ -184,8 +184,7 @@ def moves_records_between_classes(old: CompiledSchema, new: CompiledSchema) -> b
         new.cluster_labels.get(cluster, label) != label for cluster, label in old.cluster_labels.items()
     )
     return has_other_owner or any(
-        new.classes.get(name, definition).super_classes != definition.super_classes
-        for name, definition in old.classes.items()
+        new.class_parts.get(name, part).super_classes != part.super_classes for name, part in old.class_parts.items()
     )
 
 
@@ -200,12 +199,13 @@ def list_schema_edits(old: CompiledSchema, new: CompiledSchema) -> list[str]:
 
 def _iterate_edits(old: CompiledSchema, new: CompiledSchema) -> Iterator[str]:
     """Yield a short description, such as "drop property Item.price", of each difference between two schemas."""
-    yield from _compare_definitions("class ", old.definition.classes, new.definition.classes)
-    for name, definition in old.classes.items():
-        altered = new.classes.get(name, definition)
-        if altered != definition:
+    old_classes = old.list_changed_classes(new)
+    yield from _compare_definitions("class ", old_classes, new.list_changed_classes(old))
+    for definition in old_classes:
+        altered = new.find_class(definition.name)
+        if altered is not None:
             yield from _compare_definitions(f"property {definition.name}.", definition.properties, altered.properties)
-    yield from _compare_definitions("index ", old.definition.indexes, new.definition.indexes)
+    yield from _compare_definitions("index ", old.list_changed_indexes(new), new.list_changed_indexes(old))
     yield from _compare_record_clusters(old, new)
     for section in sorted({*old.definition.preserved, *new.definition.preserved}):
         if old.definition.preserved.get(section) != new.definition.preserved.get(section):
@@ -214,7 +214,11 @@ def _iterate_edits(old: CompiledSchema, new: CompiledSchema) -> Iterator[str]:
 
 def _compare_record_clusters(old: CompiledSchema, new: CompiledSchema) -> Iterator[str]:
     """Yield a description of each visible record cluster that was created, renamed or dropped."""
-    for cluster in sorted(old.clusters.keys() | new.clusters.keys()):
+    old_parts = old.parts.clusters
+    new_parts = new.parts.clusters
+    changed_clusters = {old_parts.items[i].id for i in old_parts.find_changed(new_parts)}
+    changed_clusters |= {new_parts.items[i].id for i in new_parts.find_changed(old_parts)}
+    for cluster in sorted(changed_clusters):
         old_name = _get_visible_cluster_name(old, cluster)
         new_name = _get_visible_cluster_name(new, cluster)
         if old_name == new_name:

@@ -336,7 +336,7 @@ def _describe_definition_change(
         change.hidden = old is None or old.importing
         return
 
-    described.definition.CopyFrom(_build_full_definition(working, new))
+    _copy_full_definition(working, new, described.definition)
     if old is None:
         described.created = True
         described.rescan = True
@@ -376,11 +376,11 @@ def _describe_altered_database(
     summary.dropped_clusters.extend(sorted(dropped_clusters))
 
     kept_clusters = new.clusters.keys() - dropped_clusters
-    for cluster in old.definition.clusters:
+    for cluster in old.parts.clusters:
         if cluster.importing and cluster.id in kept_clusters and not new.clusters[cluster.id].importing:
             summary.published_clusters.append(cluster.id)
 
-    visible_clusters = {cluster.id for cluster in old.definition.clusters if not cluster.importing}
+    visible_clusters = {cluster.id for cluster in old.parts.clusters if not cluster.importing}
     dropped_visible = dropped_clusters & visible_clusters
     affected_classes = {old.owners[cluster_id].name for cluster_id in dropped_visible if cluster_id in old.owners}
     summary.dropped_from_classes.extend(sorted(affected_classes))
@@ -394,20 +394,19 @@ def _describe_altered_database(
         summary.edits.extend(list_schema_edits(old, new))
 
 
-def _get_visible_part(schema: CompiledSchema) -> Database:
+def _get_visible_part(schema: CompiledSchema) -> list[object]:
     """Return a definition without what a merge's first steps change, and without the marker of an undo."""
-    message = Database()
-    message.CopyFrom(schema.definition)
-    del message.clusters[:]
-    message.clusters.extend(cluster for cluster in schema.definition.clusters if not cluster.importing)
-    message.changed_at = 0
-    message.ClearField("unfinished_undo")
-    return message
+    parts = schema.parts
+    header = parts.copy_header()
+    header.changed_at = 0
+    header.ClearField("unfinished_undo")
+    clusters = [cluster.encoded for cluster in parts.clusters if not cluster.importing]
+    return [header, clusters, parts.classes.encodings, parts.indexes.encodings]
 
 
-def _build_full_definition(working: WorkingState, schema: CompiledSchema) -> Database:
-    """Return a definition including its counters and id allocation, like `SnapshotReader.list_databases`."""
-    message = working.get_definition_with_counters(schema)
+def _copy_full_definition(working: WorkingState, schema: CompiledSchema, message: Database) -> None:
+    """Fill `message` with a definition, its counters and its id allocation, like `SnapshotReader.list_databases`."""
+    working.copy_definition_with_counters(schema, message)
     pending = working.pending
     # Counters outlive their record cluster, so any counter without a definition belongs to a dropped record cluster.
     stored_rows = working.store.engine.scan(META, *keys.get_counters_range(schema.id))
@@ -417,4 +416,3 @@ def _build_full_definition(working: WorkingState, schema: CompiledSchema) -> Dat
         if next_position := pending.get_next_position(schema.id, cluster):
             message.allocation.dropped_clusters[cluster] = next_position
     message.allocation.next_cluster, message.allocation.next_index = working.get_next_ids(schema.id)
-    return message

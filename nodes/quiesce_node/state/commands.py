@@ -318,7 +318,10 @@ def _dispatch_command(working: WorkingState, command: Command, kind: str | None,
             closes_security=command.closes_security,
             zone_offsets=command.zone_offsets,
         )
-        return Outcome(database=database)
+        # The constructor would encode and parse the definition, which takes three times as long as copying it.
+        outcome = Outcome()
+        outcome.database.CopyFrom(database)
+        return outcome
     if kind == "replace_definition":
         databases.replace_database_definition(working, command.replace_definition, command.user, index)
         return Outcome(done=Done())

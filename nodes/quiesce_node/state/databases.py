@@ -41,7 +41,6 @@ from quiesce_core.schema.changes import (
     change_schema,
     check_definition_size,
     find_graph_moves,
-    measure_definition_bytes,
     replace_definition,
 )
 from quiesce_core.schema.compiled_schema import CompiledSchema
@@ -54,9 +53,9 @@ from quiesce_core.schema.grants import (
     limit_ids,
     resolve_grants,
 )
-from quiesce_core.schema.patterns import check_pattern_steps, list_class_patterns, list_new_patterns
+from quiesce_core.schema.patterns import check_pattern_steps, list_new_patterns
 from quiesce_core.schema.security import check_security_unchanged
-from quiesce_core.schema.write_budget import WriteBudget, price_definition
+from quiesce_core.schema.write_budget import WriteBudget
 from quiesce_node.levels import binds_grants
 from quiesce_node.state.change_log import check_dictionary_keys
 from quiesce_node.state.used_ids import remember_used_ids
@@ -89,9 +88,9 @@ def create_database(working: WorkingState, request: CreateDatabaseRequest, user:
         )
     result = build_new_database(name, working.allocate_database_id(), importing=request.importing)
     result.message.request_id = request.request_id
-    _check_definition_size(working, result)
+    _check_definition_size(working, CompiledSchema(result.message))
     claim_name(working, result.message, user, log_index)
-    return working.get_definition_with_counters(_store_definition(working, result, log_index))
+    return working.get_definition_with_counters(_store_definition(working, result, None, log_index))
 
 
 def publish_database(working: WorkingState, request: PublishDatabaseRequest, user: str, log_index: int) -> Database:
@@ -126,7 +125,7 @@ def publish_database(working: WorkingState, request: PublishDatabaseRequest, use
     remove_database(working, replaced)
     working.remove_database(request.name)
     message.name = replaced.name
-    return working.get_definition_with_counters(working.set_database(message))
+    return working.get_definition_with_counters(working.set_database(message, schema))
 
 
 def drop_database(working: WorkingState, request: DropDatabaseRequest, user: str, log_index: int) -> None:
@@ -264,12 +263,10 @@ def alter_schema(
     old_schema = working.get_schema(request.database)
     next_cluster, next_index = working.get_next_ids(old_schema.id)
     budget = WriteBudget(enforced=True, limit=SCHEMA_CHANGE_WORK)
-    budget.pay_for_schema_changes(old_schema.definition, request.changes)
+    budget.pay_for_schema_changes(old_schema.price, request.changes)
     check_expectations(request, old_schema)
-    result = change_schema(
-        old_schema.definition, request.changes, next_cluster=next_cluster, next_index=next_index, budget=budget
-    )
-    new_schema = CompiledSchema(result.message)
+    result = change_schema(old_schema, request.changes, next_cluster=next_cluster, next_index=next_index, budget=budget)
+    new_schema = CompiledSchema(result.message, old_schema)
     budget.spent += _check_definition_work(old_schema, new_schema)
 
     nonempty_clusters = set(working.list_filled_clusters(old_schema.id, old_schema.clusters))
@@ -322,7 +319,7 @@ def replace_database_definition(
         old_schema.definition, request.definition, next_cluster=next_cluster, next_index=next_index
     )
     set_marker(result.message, request, user)
-    new_schema = CompiledSchema(result.message)
+    new_schema = CompiledSchema(result.message, old_schema)
     work = _check_definition_work(old_schema, new_schema)
 
     nonempty_clusters = set(working.list_filled_clusters(old_schema.id, old_schema.clusters))
@@ -338,8 +335,8 @@ def replace_database_definition(
         for cluster in clusters
     )
     in_steps = records_to_index > INDEX_BUILD_BATCH_RECORDS
-    old_patterns = set(list_class_patterns(old_schema.definition.classes))
-    has_new_patterns = not old_patterns.issuperset(list_class_patterns(result.message.classes))
+    old_patterns = set(old_schema.parts.list_patterns())
+    has_new_patterns = not old_patterns.issuperset(new_schema.parts.list_patterns())
     _migrate_and_store(
         working,
         result,
@@ -373,19 +370,20 @@ def _migrate_and_store(
         working, new_schema, migration.fills, zones, indexing_budget, checks_keys=True
     ):
         _mark_new_indexes_as_building(result)
+        new_schema = CompiledSchema(result.message, new_schema)
         for index, _ in migration.fills:
             if index.id in zones:
                 working.pending.put(INDEXES, keys.build_zone_key(new_schema.id, index.id), zones[index.id].packed)
         migration = migration._replace(fills=[])
 
-    _check_definition_size(working, result)
+    _check_definition_size(working, new_schema)
     if has_new_patterns:
         # The leader checks at most the new patterns, but not their total cost together with the existing patterns.
-        check_pattern_steps(new_schema.name, list_class_patterns(result.message.classes))
+        check_pattern_steps(new_schema.name, new_schema.parts.list_patterns())
 
     migrate_data_to_schema(working, result, migration)
     _reserve_positions(working, result)
-    return working.get_definition_with_counters(_store_definition(working, result, log_index))
+    return working.get_definition_with_counters(_store_definition(working, result, new_schema, log_index))
 
 
 def _pay_for_existing_indexes(
@@ -429,6 +427,8 @@ def _check_dropped_classes(old_schema: CompiledSchema, request: AlterSchemaReque
 
     `emptied` are the non-empty record clusters that the request drops. Return those that go with an unsafe drop.
     """
+    if not emptied:
+        return set()
     vertex_clusters = emptied.intersection(old_schema.list_cluster_ids("V"))
     edge_clusters = emptied.intersection(old_schema.list_cluster_ids("E"))
     dropped_unsafely: set[int] = set()
@@ -463,8 +463,8 @@ def _check_no_dangling_edges(old_schema: CompiledSchema, new_schema: CompiledSch
 
 def _check_definition_work(old_schema: CompiledSchema, new_schema: CompiledSchema) -> int:
     """Return the new definition's cost in work units. Raises DefinitionTooLarge if it grew and exceeds the budget."""
-    work = price_definition(new_schema.definition)
-    if work > SCHEMA_CHANGE_WORK and work > price_definition(old_schema.definition):
+    work = new_schema.price
+    if work > SCHEMA_CHANGE_WORK and work > old_schema.price:
         raise DefinitionTooLarge(database=new_schema.name, size=work, unit="units of work", limit=SCHEMA_CHANGE_WORK)
     return work
 
@@ -578,27 +578,27 @@ def _reserve_positions(working: WorkingState, result: SchemaResult) -> None:
         working.pending.set_counter(result.message.id, cluster, (max(next_position, position), count))
 
 
-def _check_definition_size(working: WorkingState, result: SchemaResult) -> None:
+def _check_definition_size(working: WorkingState, new_schema: CompiledSchema) -> None:
     """Check that this definition fits in a message, and that all database definitions together fit in one too."""
-    message = result.message
-    size_bytes = measure_definition_bytes(message)
-    old_schema = working.state.databases.get(message.name)
-    if old_schema is not None and size_bytes <= old_schema.size:
+    old_schema = working.state.databases.get(new_schema.name)
+    if old_schema is not None and new_schema.size <= old_schema.size:
         # Always allow a definition to shrink, even if it remains over the limit.
         return
-    check_definition_size(message)
-    total_bytes = size_bytes + sum(
-        schema.size for name, schema in working.state.databases.items() if name != message.name
+    check_definition_size(new_schema)
+    total_bytes = new_schema.size + sum(
+        schema.size for name, schema in working.state.databases.items() if name != new_schema.name
     )
     if total_bytes > DEFINITIONS_BYTES:
         unit = "bytes of definitions across all databases"
-        raise DefinitionTooLarge(database=message.name, size=total_bytes, unit=unit, limit=DEFINITIONS_BYTES)
+        raise DefinitionTooLarge(database=new_schema.name, size=total_bytes, unit=unit, limit=DEFINITIONS_BYTES)
 
 
-def _store_definition(working: WorkingState, result: SchemaResult, log_index: int) -> CompiledSchema:
+def _store_definition(
+    working: WorkingState, result: SchemaResult, compiled: CompiledSchema | None, log_index: int
+) -> CompiledSchema:
     result.message.changed_at = log_index
     working.set_next_ids(result.message.id, result.next_cluster, result.next_index)
-    return working.set_database(result.message)
+    return working.set_database(result.message, compiled)
 
 
 def migrate_data_to_schema(working: WorkingState, result: SchemaResult, migration: IndexMigration) -> None:

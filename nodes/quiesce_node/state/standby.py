@@ -369,7 +369,7 @@ def _apply_definition(working: WorkingState, change: Change, log_index: int) -> 
 
     definition = _build_local_definition(working, old_schema, change)
     definition.changed_at = log_index
-    new_schema = working.set_database(definition)
+    new_schema = working.set_database(definition, old_schema)
     _migrate_data(working, old_schema, new_schema, list(change.schema.dropped_clusters))
 
     # Adopt the primary's next ids and positions, so that the standby does not reuse any of them after a promotion.
@@ -458,8 +458,8 @@ def _build_local_definition(working: WorkingState, old: CompiledSchema, change: 
 
 def _migrate_data(working: WorkingState, old: CompiledSchema, new: CompiledSchema, dropped_clusters: list[int]) -> None:
     """Drop records and update indexes for a schema change. The primary's budget has already bounded this work."""
-    old_index_ids = {index.id for index in old.definition.indexes if is_updated_by_writes(index)}
-    new_index_ids = {index.id for index in new.definition.indexes if is_updated_by_writes(index)}
+    old_index_ids = {part.id for part in old.parts.indexes if part.is_updated_by_writes}
+    new_index_ids = {part.id for part in new.parts.indexes if part.is_updated_by_writes}
     filled_clusters = set(working.list_filled_clusters(old.id, old.clusters))
     migration = plan_index_changes(old, new, filled_clusters, dropped_clusters)
     immediate_fills = [(index, clusters) for index, clusters in migration.fills if not index.is_building]

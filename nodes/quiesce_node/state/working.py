@@ -27,7 +27,7 @@ from quiesce_node.state.user_work import UserWork
 from quiesce_node.store import keys
 from quiesce_node.store.change_log import ChangeLogState
 from quiesce_node.store.engine import INDEXES, META, PAGES, RECORDS, SCHEMA
-from quiesce_node.store.metadata import STORE_FORMAT, Leases, StoreState, encode_database
+from quiesce_node.store.metadata import STORE_FORMAT, Leases, StoreState
 from quiesce_node.store.store import Store
 
 # A node that returns after more changes of leader than this cannot find out whether the cluster has lost its writes.
@@ -174,10 +174,13 @@ class WorkingState:
             raise UnknownDatabase(database=name)
         return schema
 
-    def set_database(self, message: Database) -> CompiledSchema:
-        """Set the definition of a database. It replaces an existing one with the same name."""
-        schema = CompiledSchema(message)
-        self.pending.put(SCHEMA, keys.DATABASE.pack(message.id), encode_database(message))
+    def set_database(self, message: Database, previous: CompiledSchema | None = None) -> CompiledSchema:
+        """Set the definition of a database. It replaces an existing one with the same name.
+
+        It reuses what was compiled for `previous`, which defaults to the schema that it replaces.
+        """
+        schema = CompiledSchema(message, previous or self.state.databases.get(message.name))
+        self.pending.put(SCHEMA, keys.DATABASE.pack(message.id), schema.parts.encoded)
         self.state = replace(self.state, databases=MappingProxyType({**self.state.databases, message.name: schema}))
         return schema
 
@@ -215,10 +218,14 @@ class WorkingState:
     def get_definition_with_counters(self, schema: CompiledSchema) -> Database:
         """Return the definition of a database, with the counters of its record clusters."""
         message = Database()
-        message.CopyFrom(schema.definition)
-        for cluster in message.clusters:
-            cluster.next_position, cluster.records = self.pending.get_counter(schema.id, cluster.id)
+        self.copy_definition_with_counters(schema, message)
         return message
+
+    def copy_definition_with_counters(self, schema: CompiledSchema, target: Database) -> None:
+        """Like `get_definition_with_counters`, but fill a field of another message, which saves a second copy."""
+        target.CopyFrom(schema.definition)
+        for cluster in target.clusters:
+            cluster.next_position, cluster.records = self.pending.get_counter(schema.id, cluster.id)
 
 
 class WriteSet:

@@ -13,9 +13,9 @@ from pathlib import Path
 from quiesce.errors import DamagedStore
 from quiesce.indexing import is_dictionary, is_updated_by_writes, plan_index
 from quiesce.internal.v1.peer_pb2 import Account, Membership
+from quiesce.records.schema import Schema
 from quiesce.v1.databases_pb2 import Database, IndexDefinition
 from quiesce_core._native import next_segment, segment_checksum
-from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.snapshot.checksums import EMPTY_CHECKSUM, RecordTally, sum_checksums
 from quiesce_core.snapshot.pages import BUILD_OWNERS_LEVEL, SEGMENT_BYTES, encode_key_owners, get_first_owner_page
@@ -135,7 +135,7 @@ class SnapshotReader:
         """Return the record clusters whose records `iter_owner_pages` reads."""
         if not (indexes := self._list_dictionaries(database)):
             return set()
-        schema = CompiledSchema(database)
+        schema = Schema(database)
         return {cluster for index in indexes for cluster in schema.list_cluster_ids(index.class_name)}
 
     def iter_owner_pages(self, database: Database, on_read: Callable[[int], None]) -> Iterator[tuple[int, bytes]]:
@@ -146,7 +146,7 @@ class SnapshotReader:
         """
         if not (indexes := self._list_dictionaries(database)):
             return
-        schema = CompiledSchema(database)
+        schema = Schema(database)
         for index in indexes:
             plan = plan_index(database.id, index)
             clusters = schema.list_cluster_ids(index.class_name)

@@ -23,7 +23,6 @@ from quiesce.indexing import (
     InvalidKeyValue,
     build_index_entries,
     encode_key,
-    is_updated_by_writes,
     plan_index,
 )
 from quiesce.unicode import to_lower_case
@@ -70,10 +69,19 @@ def plan_index_changes(
     Only `filled_clusters`, which contain records before the change, are considered. Dropped indexes are not included,
     because their entire key range is deleted instead.
     """
-    before = old_schema.group_clusters_by_indexed_class(filled_clusters)
-    after = new_schema.group_clusters_by_indexed_class(filled_clusters.difference(dropped_clusters))
-    old_ids = {index.id for index in old_schema.definition.indexes}
-    indexes = sorted(filter(is_updated_by_writes, new_schema.definition.indexes), key=lambda index: index.id)
+    dropped = set(dropped_clusters)
+    affected = old_schema.find_affected_clusters(new_schema) | new_schema.find_affected_clusters(old_schema)
+    clusters = filled_clusters & (affected | dropped)
+    before = old_schema.group_clusters_by_indexed_class(clusters)
+    after = new_schema.group_clusters_by_indexed_class(clusters - dropped)
+    class_names = before.keys() | after.keys()
+    indexes = [
+        new_schema.definition.indexes[i]
+        for i, part in enumerate(new_schema.parts.indexes)
+        if part.lower_class_name in class_names and part.is_updated_by_writes
+    ]
+    indexes.sort(key=lambda index: index.id)
+    old_ids = {part.id for part in old_schema.parts.indexes}
     new_indexes = [index for index in indexes if index.id not in old_ids]
     existing_indexes = [index for index in indexes if index.id in old_ids]
 

@@ -26,7 +26,7 @@ from quiesce_core.snapshot.pages import KeyOwner, get_id_allocation
 from quiesce_node.store import keys
 from quiesce_node.store.engine import INDEXES, META, PAGES, RECORDS, SCHEMA, Batch, close_on_error, open_table_writer
 from quiesce_node.store.index_sort import BYTES_PER_SPLIT_KEY, END_OF_ENTRIES
-from quiesce_node.store.metadata import STORE_FORMAT, encode_database
+from quiesce_node.store.metadata import STORE_FORMAT
 from quiesce_node.store.provenance import write_provenance
 from quiesce_node.store.store import Store, StoreFileSystem
 from quiesce_node.store.table_writers import (
@@ -188,7 +188,7 @@ class StoreLoader:
         batch = self._engine.create_batch()
         self._engine.select_column_family(batch, SCHEMA)
         for database_id, schema in sorted(self._databases.items()):
-            batch[keys.DATABASE.pack(database_id)] = encode_database(schema.definition)
+            batch[keys.DATABASE.pack(database_id)] = schema.parts.encoded
 
         self._engine.select_column_family(batch, META)
         self._add_cluster_metadata(batch)

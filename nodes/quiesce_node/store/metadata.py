@@ -178,11 +178,6 @@ def read_state_and_definitions(engine: Engine) -> tuple[StoreState, list[Databas
     return state, databases
 
 
-def encode_database(message: Database) -> bytes:
-    """Encode a database definition for the schema column family. The bytes are identical on every replica."""
-    return message.SerializeToString(deterministic=True)
-
-
 def _read_lease(engine: Engine, key: bytes) -> ReplicaLease | None:
     encoded = engine.get(META, key)
     return ReplicaLease.FromString(encoded) if encoded else None

@@ -40,6 +40,7 @@ from quiesce_core.orientdb.record_text import ExportedRecord
 from quiesce_core.orientdb.survey import ExportSurvey
 from quiesce_core.schema.bodies import FieldReader, make_field_reader, validate_and_read_class
 from quiesce_core.schema.changes import change_schema, check_definition_size
+from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.schema.constraints import Constraint, check_constraints, compile_constraints
 from quiesce_core.schema.security import collect_security_names, is_security_cluster_name
 
@@ -322,7 +323,7 @@ class DatabaseMerge:
         staged = change_schema(self._target, clusters.build_changes(), budget=None, **next_ids).message
         plan = self.build_plan(clusters, clusters.find_hidden_ids(staged))
         published = change_schema(staged, self.build_publish_changes(clusters, plan), budget=None, **next_ids).message
-        check_definition_size(published)
+        check_definition_size(CompiledSchema(published))
 
     def build_plan(self, clusters: MergeClusters, ids_by_name: Mapping[str, int]) -> ImportPlan:
         """Return the plan with the ids that the database has assigned to the record clusters."""

@@ -41,6 +41,7 @@ from quiesce_core.records.links import LinkChecker, LinkWalker, collect_property
 from quiesce_core.records.loader import RecordTuple
 from quiesce_core.records.lossless_json import JsonNumber, JsonPairs, format_json, parse_json
 from quiesce_core.schema.changes import build_new_database, change_schema, check_definition_size
+from quiesce_core.schema.compiled_schema import CompiledSchema
 
 # Each preserved section must fit into a single message.
 MAX_PRESERVED_BYTES = 8 * MEBIBYTE
@@ -165,7 +166,7 @@ class ImportPlan:
             simulated = change_schema(
                 simulated.message, changes, next_cluster=simulated.next_cluster, next_index=simulated.next_index
             )
-        check_definition_size(simulated.message)
+        check_definition_size(CompiledSchema(simulated.message))
 
     def check_section_sizes(self) -> None:
         """Check that each preserved section fits into a message. Raises FileUnusable."""
