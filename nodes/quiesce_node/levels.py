@@ -35,6 +35,8 @@ _SECURITY_CLASSES_LEVEL = 6
 _SWITCHOVER_LEVEL = 6
 # The level that the expectations of a schema change require.
 _SCHEMA_EXPECTATIONS_LEVEL = 6
+# The level from which the change log has `DefinitionChange.dropped_records`.
+_DROPPED_RECORDS_LEVEL = 6
 # The first release that supports `GRANT_LEVEL`. Restored nodes must all store the same version, so not their own.
 _FIRST_VERSION_WITH_GRANTS = "0.8.0"
 
@@ -111,6 +113,11 @@ def checks_only_changes(cluster_level: ClusterLevel) -> bool:
 def guards_security_classes(cluster_level: ClusterLevel) -> bool:
     """Return whether all members can apply `Command.closes_security`, and set `Change.security_clusters`."""
     return cluster_level.level >= _SECURITY_CLASSES_LEVEL
+
+
+def counts_dropped_records(cluster_level: ClusterLevel) -> bool:
+    """Return whether all members set `DefinitionChange.dropped_records`."""
+    return cluster_level.level >= _DROPPED_RECORDS_LEVEL
 
 
 def can_fence_accounts(cluster_level: ClusterLevel) -> bool:

@@ -7,6 +7,7 @@ All replicas must store identical bytes, so changing any result or string in thi
 """
 
 import functools
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from decimal import Decimal
 from itertools import groupby, islice
@@ -18,12 +19,13 @@ import msgspec
 from quiesce.limits import HISTORY_COMPARED_VALUES, HISTORY_NAMES
 from quiesce.records.shapes import parse_field_types
 from quiesce.unicode import to_lower_case
-from quiesce.v1.changes_pb2 import Change, LinkChange, UpdatedFields
+from quiesce.v1.changes_pb2 import Change, DroppedRecords, LinkChange, UpdatedFields
 from quiesce.v1.records_pb2 import RECORD_KIND_DOCUMENT
 from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.schema.write_budget import WriteBudget
-from quiesce_node.state.working import WriteSet
+from quiesce_node.state.working import WorkingState, WriteSet
 from quiesce_node.store import keys
+from quiesce_node.store.engine import META
 
 _FIELD_CHARACTERS = 60
 _EDIT_CHARACTERS = 200
@@ -186,6 +188,21 @@ def moves_records_between_classes(old: CompiledSchema, new: CompiledSchema) -> b
     return has_other_owner or any(
         new.class_parts.get(name, part).super_classes != part.super_classes for name, part in old.class_parts.items()
     )
+
+
+def count_dropped_records(
+    working: WorkingState, old: CompiledSchema, cluster_ids: Iterable[int]
+) -> list[DroppedRecords]:
+    """Count by class the visible records of the record clusters that the current command drops."""
+    counts: Counter[str] = Counter()
+    for cluster_id in old.clusters.keys() & cluster_ids:
+        # The store still has the old counters, because a command that drops records starts with a flush.
+        counters = working.store.engine.get(META, keys.counters_key(old.id, cluster_id))
+        class_name, is_hidden = old.cluster_labels[cluster_id]
+        if counters is not None and not is_hidden:
+            _, records = keys.unpack_value(keys.COUNTERS_VALUE, counters)
+            counts[class_name] += records
+    return [DroppedRecords(class_name=name, records=records) for name, records in sorted(counts.items()) if records]
 
 
 def list_schema_edits(old: CompiledSchema, new: CompiledSchema) -> list[str]:

@@ -22,8 +22,13 @@ from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS, MAX_LOG_TIME_MS
 from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.schema.write_budget import WriteBudget
-from quiesce_node.levels import guards_security_classes, uses_undo_marker
-from quiesce_node.state.change_details import encode_updated_fields, list_schema_edits, moves_records_between_classes
+from quiesce_node.levels import counts_dropped_records, guards_security_classes, uses_undo_marker
+from quiesce_node.state.change_details import (
+    count_dropped_records,
+    encode_updated_fields,
+    list_schema_edits,
+    moves_records_between_classes,
+)
 from quiesce_node.state.pending import Changes
 from quiesce_node.state.working import WorkingState, WriteSet
 from quiesce_node.store import keys
@@ -294,6 +299,9 @@ def _build_database_changes(
         change = Change(database_id=database_id, database=schema.name, hidden=True)
         if before.get(database_id) is not after.get(database_id):
             _describe_definition_change(working, change, before.get(database_id), after.get(database_id))
+            if database_id in before and not change.hidden and counts_dropped_records(working.state.level):
+                dropped_ids = schema.clusters if change.schema.dropped else change.schema.dropped_clusters
+                change.schema.dropped_records.extend(count_dropped_records(working, before[database_id], dropped_ids))
         if index_entries and schema.dictionary_prefixes:
             _add_key_owners(change, schema, index_entries)
         if schema.name != SYSTEM and (change.HasField("schema") or change.key_owners):

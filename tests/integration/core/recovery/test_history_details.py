@@ -87,6 +87,7 @@ def test_long_descriptions_are_truncated_with_an_ellipsis(site: ArchivedSite) ->
 def test_older_archive_is_described_without_details(site: ArchivedSite, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(change_log, "encode_updated_fields", lambda *_: b"")
     monkeypatch.setattr(change_log, "list_schema_edits", lambda *_: [])
+    monkeypatch.setattr(change_log, "count_dropped_records", lambda *_: [])
     site.sql("UPDATE P SET age = 1", "CREATE CLASS Q", "DROP CLASS P UNSAFE")
     descriptions = [statement.description for statement in site.history(limit=3).statements]
     assert descriptions == ["drop records of P", "alter schema", "updated 3 P"]

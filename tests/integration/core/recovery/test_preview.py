@@ -12,11 +12,13 @@ import pytest
 
 from quiesce.errors import DatabasesDiffer
 from quiesce.records import RID, Document, LinkBag, LinkList, Long, create, delete, update
+from quiesce.v1.databases_pb2 import DropDatabaseRequest
 from quiesce_cli.terminal import main
 from quiesce_cli.terminal.output import Output
 from quiesce_cli.terminal.part_recovery import format_planned_record
 from tests.support.cluster.database import NAME
 from tests.support.core.archived_site import ArchivedSite
+from tests.support.nodes import entries
 from tests.support.tools.output import Terminal
 
 TOWN = RID(6, 0)
@@ -135,3 +137,29 @@ def test_record_that_changed_in_five_batches_counts_once(site: ArchivedSite) -> 
     assert site.undo(7).records == 3
     total = site.last_request.undo.resolved.total
     assert (total.created, total.updated, total.deleted) == (1, 1, 1)
+
+
+def test_history_counts_dropped_records(site: ArchivedSite) -> None:
+    site.sql("INSERT INTO Town (n) VALUES (1), (2), (3), (4)", "CREATE CLASS Empty", "CREATE CLASS Road")
+    site.sql("CREATE CLUSTER spare", "INSERT INTO CLUSTER:spare SET n = 1", "INSERT INTO Road (n) VALUES (1), (2)")
+    ids = [site.run(text) for text in ("UPDATE Town SET n = 0", f"DELETE FROM {TOWN}", "DROP CLASS Town")]
+    site.undo(ids, dry_run=True)
+    total = site.last_request.undo.resolved.total
+    assert (total.updated, total.deleted) == (0, 4)
+
+    site.sql("DROP CLASS Empty", "DROP CLUSTER spare")
+    site.replica.apply_ok(entries.command(drop_database=DropDatabaseRequest(name=NAME)))
+    assert [statement.description for statement in site.history(limit=4).statements[::-1]] == [
+        "drop class Town; deleted 3 Town",
+        "drop class Empty",
+        "drop record cluster spare; deleted 1 without class",
+        "drop database; deleted 2 Road",
+    ]
+    assert site.history(min_records=3).statements[0].id == ids[-1]
+
+
+def test_dropped_records_are_not_logged_below_level_6(tmp_path: Path) -> None:
+    """Replicas of 0.7.0 must store the same bytes, and a standby of 0.7.0 stops at an unknown field."""
+    with contextlib.closing(ArchivedSite(tmp_path, level=5)) as site:
+        site.sql("CREATE CLASS Town", "INSERT INTO Town SET n = 1", "DROP CLASS Town")
+        assert site.history(limit=1).statements[0].description == "drop class Town"
