@@ -7,13 +7,19 @@ from quiesce.v1 import databases_pb2 as db
 from tests.support.nodes.entries import alter, create, new_class, new_index, write
 
 _CLASSES = ["A", "B", "C", "D", "Straße", "a", "OUser"]
-_PARENTS = [*_CLASSES, "b", "V", "E"]
 _FIELDS = ["k", "n"]
 _CLUSTERS = ["a", "b", "x", "y", "orole", "internal"]
 
 
+def build_first_commands() -> list[Command]:
+    """Return commands that create a hierarchy with indexes and records, which later statements move between indexes."""
+    classes = [new_class("A"), new_class("B", super_classes=["A"]), new_class("C", super_classes=["B"]), new_class("D")]
+    indexes = [new_index(name, "n", kind="NOTUNIQUE") for name in "ABD"]
+    return [alter(*classes, *indexes), write(*(create(name, k=name.lower(), n="x") for name in "ABCD"))]
+
+
 def draw_command(rng: random.Random, definition: db.Database) -> Command:
-    """Return a write or a schema statement for a database with this definition. About half of them are valid."""
+    """Return a write or a schema statement for a database with this definition. Many of them are invalid."""
     if rng.random() < 0.2:
         return write(create(_draw_class(rng, definition), k=rng.choice("abcdef"), n=rng.choice("xyz")))
     statement = alter(*(_draw_change(rng, definition) for _ in range(rng.choice([1, 1, 1, 2, 3]))))
@@ -41,7 +47,7 @@ def _draw_change(rng: random.Random, definition: db.Database) -> db.SchemaChange
     name = _draw_class(rng, definition)
     field = rng.choice(_FIELDS)
     cluster = rng.choice(_CLUSTERS)
-    parents = rng.sample(_PARENTS, rng.choice([0, 1, 1, 2]))
+    parents = [rng.choice([str, str.lower])(_draw_class(rng, definition)) for _ in range(rng.choice([0, 1, 1, 2]))]
     cluster_ids = next((existing.cluster_ids[:] for existing in definition.classes if existing.name == name), [])
     altered = db.ClassDefinition(name=name, super_classes=parents, cluster_ids=cluster_ids[rng.choice([0, 0, 1]) :])
     created = new_class(rng.choice(_CLASSES), super_classes=parents, abstract=rng.random() < 0.1)

@@ -16,7 +16,7 @@ from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.schema.security import find_security_classes
 from tests.support.nodes.changes import set_change_log
 from tests.support.nodes.entries import Replica, alter, create, new_class, new_database, new_index, sort_index, write
-from tests.support.nodes.schema_statements import draw_command
+from tests.support.nodes.schema_statements import build_first_commands, draw_command
 from tests.support.sampling import choose_seeds, examples
 
 
@@ -86,6 +86,7 @@ def check_index_entries(replica):
 @pytest.mark.parametrize("seed", choose_seeds(examples(15)))
 def test_incremental_schema_equals_one_compiled_from_nothing(replica, seed):
     rng = random.Random(seed)
+    replica.apply_ok(*build_first_commands())
     for _ in range(150):
         previous = get_schema(replica)
         [outcome] = replica(draw_command(rng, previous.definition))
