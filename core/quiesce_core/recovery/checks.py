@@ -44,6 +44,8 @@ class DraftChecker:
         self, live: LiveDatabase, sheet: Worksheet, rules: PlanRules, schema: CompiledSchema, attempt: RecoveryAttempt
     ) -> None:
         self.obstacles: Obstacles = {}
+        # The indexes that have caused obstacles.
+        self.violated_indexes: set[str] = set()
         self._rules = rules
         self._live = live
         self._sheet = sheet
@@ -133,7 +135,7 @@ class DraftChecker:
         """
         for taker, giver in self._sheet.read_late_handovers():
             detail = f"{giver} holds the same unique key until its edges are removed, which takes several writes"
-            self._add_obstacle(taker, detail)
+            self._add_index_obstacle(taker, detail)
 
         givers_by_taker: dict[RID, list[RID]] = {}
         handovers = self._sheet.read_key_handovers()
@@ -148,8 +150,14 @@ class DraftChecker:
             if len(group) > BATCH_OPERATIONS or sum(len(record.body) for record in records) > BATCH_BYTES:
                 detail = f"it is one of {len(group):,} records that exchange unique keys and do not fit in one write"
                 for rid in group:
-                    self._add_obstacle(rid, detail)
+                    self._add_index_obstacle(rid, detail)
         self._sheet.set_write_order(groups)
+
+    def _add_index_obstacle(self, rid: RID, detail: str) -> None:
+        """Reject the change of a record because of the indexes of its class as a whole."""
+        plan = self._schema.get_cluster_plan(rid.cluster)
+        self.violated_indexes.update(index.name for index in (plan.indexes if plan else ()))
+        self._add_obstacle(rid, detail)
 
     def _add_obstacle(
         self, rid: RID, detail: str, field_names: Iterable[str] = (), *, is_later_work: bool = False
@@ -172,6 +180,7 @@ class DraftChecker:
 
         The claimant then keeps its current key, so the rejection cascades to the records that claim that key.
         """
+        self.violated_indexes.add(index_name)
         claims = [(claimant, holder)]
         while claims:
             claimant, holder = claims.pop()
@@ -255,7 +264,8 @@ class DraftChecker:
         # Nodes limit the estimated work (the "price") of computing one record's index keys.
         states = (state for state in (old_values, new_values) if state is not None)
         if any(class_rules.prices.price_keys(state, STORED_KEYS_WORK) > STORED_KEYS_WORK for state in states):
-            self._add_obstacle(rid, "it has too many index keys for one write; drop some indexes of its class first")
+            detail = "it has too many index keys for one write; drop some indexes of its class first"
+            self._add_index_obstacle(rid, detail)
             return
 
         for index in class_rules.indexes:
@@ -266,6 +276,7 @@ class DraftChecker:
                 )
             except InvalidDocument:
                 detail = f"its values are not valid keys for index `{index.name}`"
+                self.violated_indexes.add(index.name)
                 self._add_obstacle(rid, detail, self._list_index_fields(index.name))
                 return
             if index.unique and not index.replaces_duplicates and old_keys != new_keys:

@@ -247,12 +247,10 @@ class PartRecovery:
         self._schema_undo = SchemaUndo(trace, self._live, self._attempt, self.rules.conflict_action)
 
     def get_write_schema(self) -> CompiledSchema:
-        """Return the schema that the database will have while the records are written."""
-        if self._writer.has_begun:
-            return self._live.schema
+        """Return the schema against which the records are checked. It has all classes that they need."""
         if self._schema_undo is not None:
-            return self._schema_undo.relaxed_schema
-        if self._schema_changes:
+            return self._schema_undo.build_write_schema(is_relaxed=self._writer.has_begun)
+        if self._schema_changes and not self._writer.has_begun:
             return preview_schema(self._live.schema, self._schema_changes)
         return self._live.schema
 
@@ -267,12 +265,13 @@ class PartRecovery:
         if self._request.dry_run:
             await self._report_changes()
         self._refuse_conflicts()
+        if self._schema_undo is not None:
+            self._schema_undo.check_level()
         if not self._request.dry_run:
             try:
                 await self._create_missing_schema()
                 if self._schema_undo is not None and self._sheet.count_needed():
-                    await self._schema_undo.relax_schema()
-                    self._writer.precedes_schema_step = not self._schema_undo.is_final()
+                    await self._relax_schema(self._schema_undo)
                 await self._write_changes()
                 if self._schema_undo is not None:
                     await self._schema_undo.restore_schema()
@@ -281,6 +280,18 @@ class PartRecovery:
                 with wrap_errors_after_change(written, has_changed=bool(written)):
                     raise
         return self._build_report()
+
+    async def _relax_schema(self, schema_undo: SchemaUndo) -> None:
+        # A closed class loses its index, so make sure first that no write has arrived which prevents the rebuild.
+        while await schema_undo.close_classes():
+            try:
+                await self._plan_changes()
+                self._refuse_conflicts()
+            except NotApplied:
+                await schema_undo.reopen_classes()
+                raise
+        await schema_undo.relax_schema()
+        self._writer.precedes_schema_step = not schema_undo.is_final()
 
     async def _plan_changes(self) -> None:
         """Build a draft that the nodes will accept, and decide whether it can be written atomically.
@@ -309,6 +320,8 @@ class PartRecovery:
             if not (self._is_atomic or checker.obstacles):
                 checker.check_vertices_without_edges()
                 checker.order_key_handovers()
+            if schema_undo is not None and schema_undo.lift_indexes(checker.violated_indexes):
+                continue
             if checker.obstacles:
                 self.rules.obstacles.update(checker.obstacles)
             elif schema_undo is None or schema_undo.check_record_counts(self._sheet.count_added_records()):

@@ -4,6 +4,7 @@ The nodes use this for AlterSchema and ReplaceDefinition. Imports, recoveries an
 nodes would reject a schema, before they write anything.
 """
 
+import copy
 import re
 from collections import deque
 from collections.abc import Iterable
@@ -81,8 +82,8 @@ def replace_definition(database: Database, target: Database, *, next_cluster: in
 
     An undo uses this instead of a list of changes, because no such list could restore the order of properties, or
     exchange two record clusters of the same name. Records belong to record cluster ids, so a record cluster keeps its
-    records if its id is in `target`. Likewise, an index keeps its entries if it keeps its id. An index without an id
-    is new. The other arguments and the result are as in `change_schema`.
+    records if its id is in `target`. Likewise, an index keeps its entries if it keeps its id, even under another
+    name. An index without an id is new. The other arguments and the result are as in `change_schema`.
 
     Raises:
         InvalidSchemaChange, UnknownClass: `target` is not a valid definition.
@@ -100,9 +101,11 @@ def replace_definition(database: Database, target: Database, *, next_cluster: in
         editor.insert_cluster(cluster)
     for definition in target.classes:
         editor.create_class(definition)
-    existing_indexes = {index.id: index for index in database.indexes}
+    existing_indexes = {index.id: copy.deepcopy(index) for index in database.indexes}
     for index in target.indexes:
         if index.id in existing_indexes:
+            # Below cluster level 6, no undo renames an index, because older nodes would keep the name.
+            existing_indexes[index.id].name = index.name
             editor.keep_index(existing_indexes.pop(index.id))
         else:
             editor.create_index(index)

@@ -54,7 +54,7 @@ from quiesce_node.state import audit, change_log, databases, divergence, leases,
 from quiesce_node.state.sessions import SESSION_NUMBER_BITS, check_same_request, encode_canonical
 from quiesce_node.state.working import WorkingState, WriteSet
 from quiesce_node.state.writes.applier import apply_write_request
-from quiesce_node.state.writes.closed_classes import find_closed_clusters
+from quiesce_node.state.writes.closed_classes import is_write_of_undo
 from quiesce_node.store.engine import INDEXES
 
 # Error fields are truncated, because requests can contain arbitrarily long names and sessions store the outcomes.
@@ -244,9 +244,8 @@ def _apply_write_command(working: WorkingState, command: Command, position: Comm
         databases.check_grant(working.state, command.user, schema.name)
         write_set = WriteSet(working.pending)
         strict_values = levels.has_strict_values(working.state.level)
-        closed_by_undo = schema.clusters_closed_by_undo
-        if closed_by_undo:
-            closed_by_undo = find_closed_clusters(schema, request.statement_id, command.user)
+        marker = schema.definition.unfinished_undo
+        is_undo = bool(marker.job_id) and is_write_of_undo(marker, request.statement_id, command.user)
         apply_write_request(
             write_set,
             schema,
@@ -259,7 +258,7 @@ def _apply_write_command(working: WorkingState, command: Command, position: Comm
             checks_only_changes=levels.checks_only_changes(working.state.level),
             zone=unpack_zone_offsets(command.zone_offsets.get(schema.time_zone_name)) if command.zone_offsets else None,
             closes_security=command.closes_security,
-            closed_by_undo=closed_by_undo,
+            is_undo=is_undo,
         )
         if working.state.change_log is not None:
             change_log.record_write(working, command, position.to_change_position(), schema, write_set, budget)

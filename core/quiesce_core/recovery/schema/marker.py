@@ -31,9 +31,14 @@ class UndoRun:
         """The id under which this job writes."""
         return derive_undo_id(self.job_id)
 
+    @property
+    def can_mark(self) -> bool:
+        """Whether the nodes support the marker. They then also leave the constraints of the undo's writes to it."""
+        return self.level >= UNDO_MARKER_LEVEL
+
     def check_can_close(self) -> None:
         """Raise LevelTooLow if the nodes cannot close classes yet."""
-        if self.level < UNDO_MARKER_LEVEL:
+        if not self.can_mark:
             raise LevelTooLow(level=self.level, needed=UNDO_MARKER_LEVEL)
 
     def check_takes_over(self, live: Database, related_ids: Container[int]) -> None:
@@ -49,7 +54,7 @@ class UndoRun:
         """Return whether the definition already has this job's marker with these record clusters, or can have none."""
         marker = live.unfinished_undo
         is_current = marker.job_id == self.job_id and set(marker.closed_clusters) == set(closed_clusters)
-        return (is_current and live.HasField("unfinished_undo")) or self.level < UNDO_MARKER_LEVEL
+        return (is_current and live.HasField("unfinished_undo")) or not self.can_mark
 
     def build_marker(
         self, live: Database, target: Database, final: Database, closed_clusters: Collection[int]
@@ -57,7 +62,7 @@ class UndoRun:
         """Return the marker for a step from `live` to `target`, on the way to `final`. Raises LevelTooLow."""
         if closed_clusters:
             self.check_can_close()
-        if self.level < UNDO_MARKER_LEVEL:
+        if not self.can_mark:
             return None
         earlier_ids = [run_id for run_id in live.unfinished_undo.statement_ids if run_id != self.statement_id]
         remaining_changes = _describe_changes(target, final)

@@ -18,6 +18,7 @@ from quiesce.text import format_amount
 from quiesce.unicode import to_lower_case
 from quiesce.v1.databases_pb2 import ClassDefinition, Database, PropertyDefinition
 from quiesce_core.recovery.planning import describe_writer
+from quiesce_core.recovery.schema.indexes import is_replaced_by
 from quiesce_core.recovery.schema.relaxing import SchemaRelaxer
 from quiesce_core.recovery.schema.tracing import (
     Item,
@@ -134,6 +135,7 @@ class SchemaPlanner:
     def _find_structure_problems(self, originals: Items, final_items: Items) -> Iterator[ItemConflict]:
         """Yield the items whose old values would make the definition invalid, or take something from later work."""
         yield from self._find_parts_of_kept_classes(originals)
+        yield from self._find_indexes_without_replacement(originals)
         holders: dict[_Claim, ItemKey] = {}
         for key, item in final_items.items():
             for needed_key in _list_requirements(key, item):
@@ -171,6 +173,18 @@ class SchemaPlanner:
             is_replaced = bool(old_clusters and current_clusters) and old_clusters.isdisjoint(current_clusters)
             if old is None or current is None or is_replaced:
                 yield from (ItemConflict(key, detail) for key in originals if class_key in self._list_all_owners(key))
+
+    def _find_indexes_without_replacement(self, originals: Items) -> Iterator[ItemConflict]:
+        """Yield the live indexes that must stay, because the index that would replace them cannot return."""
+        for key in self.conflicts:
+            old = self.tasks[key].original
+            if key.kind is not ItemKind.INDEX or old is None or old == self._live_items.get(key):
+                continue
+            for current in self._live.indexes.values():
+                current_key = ItemKey(ItemKind.INDEX, current.name)
+                is_obsolete = current.maintained and is_dropped(current_key, originals)
+                if is_obsolete and is_replaced_by(current, self._live, old, self._live):
+                    yield ItemConflict(current_key, f"{self.describe_item(key)} cannot take its place")
 
     def _list_lost_references(self, key: ItemKey, item: Item, originals: Items) -> Iterator[ItemKey]:
         """Yield the class that a property links to, if it is dropped, or the properties of an index that change."""

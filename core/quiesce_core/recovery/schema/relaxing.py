@@ -1,31 +1,35 @@
 """Plans the *relaxed* definition, under which an undo writes its records. This module does no I/O.
 
-It contains the classes and record clusters of both the old and the live schema, but only the constraints and indexes
-that they have in common.
+It contains the classes and record clusters of both the old and the live schema, and keeps every rule in force that the
+two have in common. A property gets its old type and default at once, because whatever other clients write during the
+undo stays under the old schema. `indexes.py` adds the indexes that only one of the schemas has.
 """
 
 import copy
 from collections.abc import Iterator, Set
+from decimal import Decimal
 
 from quiesce.records.schema import Schema
-from quiesce.unicode import to_lower_case
+from quiesce.sql.expressions.conversion import NUMBER_TYPES, TIME_TYPES
+from quiesce.unicode import to_lower_case, to_upper_case
 from quiesce.v1.databases_pb2 import ClassDefinition, PropertyDefinition, RecordCluster
 from quiesce_core.recovery.schema.comparison import choose_cluster_name
 from quiesce_core.recovery.schema.tracing import (
+    TEMPORARY_SUFFIX,
     Item,
     ItemKey,
     ItemKind,
     Items,
     ItemTask,
+    add_drop_task,
     build_class_key,
     is_dropped,
     list_owners,
     select_kind,
 )
 from quiesce_core.recovery.vertices import ORIGINAL_NAME_FIELD
+from quiesce_core.schema.constraints import compile_constraints
 
-# The undo appends this to the name of a class that it will drop, if the name is needed for a class of another kind.
-_TEMPORARY_SUFFIX = "_being_undone"
 # The property attributes that can make the nodes reject a record, apart from its type.
 _CONSTRAINTS = ("mandatory", "read_only", "not_null", "min", "max", "regexp")
 # The superclasses of all vertex classes and all edge classes.
@@ -39,7 +43,7 @@ class SchemaRelaxer:
         live, live_items: the live schema, and its items.
         originals: the old values of the items that the undo reverts.
         final: the schema after the undo.
-        tasks: the planner's tasks. A task is added for each temporary class, which the undo must drop again.
+        tasks: the planner's tasks. A task is added for each temporary item, which the undo must drop again.
         traced_keys: the keys of the tasks that come from the archive.
     """
 
@@ -60,16 +64,15 @@ class SchemaRelaxer:
         self._traced_keys = traced_keys
 
     def relax_items(self) -> Items:
-        """Return the items of the relaxed definition. Only the items in `originals` differ from the live ones."""
+        """Return the items of the relaxed definition."""
         relaxed = {
             **self._live_items,
             **self._recreate_clusters(),
             **self._relax_classes(),
             **self._relax_properties(),
+            **dict.fromkeys(self._list_changed_indexes()),
         }
-        for key in self._list_items_to_remove():
-            del relaxed[key]
-        return relaxed
+        return {key: item for key, item in relaxed.items() if item is not None}
 
     def _recreate_clusters(self) -> Items:
         """Return the dropped record clusters. Each gets another name for now if its old name is taken."""
@@ -96,29 +99,45 @@ class SchemaRelaxer:
         return classes
 
     def _relax_properties(self) -> Items:
-        """Return the relaxed versions of the old properties.
+        """Return the relaxed versions of the changed properties. None stands for a property to remove.
 
-        This includes a property that already has its old value, because a migration may have lifted a constraint only
-        while it wrote the records.
+        A rule is also shared if one schema declares it in the class, and the other in a superclass.
         """
-        properties = {}
-        for key, old in select_kind(self._originals, ItemKind.PROPERTY).items():
-            if old is not None:
-                later_versions = [self._live_items.get(key), *self._tasks[key].selected_values]
-                properties[key] = _relax_property(old, later_versions)
+        properties: dict[ItemKey, Item] = {}
+        for key in [*select_kind(self._originals, ItemKind.PROPERTY), *self._plan_temporary_properties()]:
+            # A class that will be dropped keeps its properties and indexes until then, in case it has to stay.
+            if is_dropped(build_class_key(key.class_name), self._originals):
+                continue
+            old = self._final.find_property(key.class_name, str(key.name))
+            if old is None or self._live.find_class(key.class_name) is None:
+                properties[key] = self._originals.get(key)
+            else:
+                properties[key] = _relax_property(old, self._live.find_property(key.class_name, old.name))
         return properties
 
-    def _list_items_to_remove(self) -> Iterator[ItemKey]:
-        """Yield the added properties, and the added or changed indexes, which could reject the old records."""
-        for key, old in self._originals.items():
+    def _plan_temporary_properties(self) -> Iterator[ItemKey]:
+        """Yield the properties that a class inherits in both schemas, but from a superclass that it has in only one."""
+        for class_key in select_kind(self._originals, ItemKind.CLASS):
+            name = str(class_key.name)
+            shared_names = self._live.get_properties(name).keys() & self._final.get_properties(name).keys()
+            unshared_ancestors = _collect_ancestors(self._live, name) ^ _collect_ancestors(self._final, name)
+            inherited_names = {
+                declared.name
+                for schema in (self._live, self._final)
+                for ancestor in schema.list_class_and_superclasses(name)
+                if to_lower_case(ancestor.name) in unshared_ancestors
+                for declared in ancestor.properties
+            }
+            for property_name in sorted(shared_names & inherited_names):
+                key = ItemKey(ItemKind.PROPERTY, property_name, name)
+                if key not in self._live_items and key not in self._tasks:
+                    add_drop_task(self._tasks, key)
+                    yield key
+
+    def _list_changed_indexes(self) -> Iterator[ItemKey]:
+        for key, old in select_kind(self._originals, ItemKind.INDEX).items():
             current = self._live_items.get(key)
-            if current is None or current == old:
-                continue
-            # A class that will be dropped keeps its properties and indexes until then, in case it has to stay.
-            if any(is_dropped(owner, self._originals) for owner in list_owners(key, current)):
-                continue
-            is_added_property = key.kind is ItemKind.PROPERTY and old is None
-            if is_added_property or key.kind is ItemKind.INDEX:
+            if current != old and not any(is_dropped(owner, self._originals) for owner in list_owners(key, current)):
                 yield key
 
     def _needs_temporary_class(self, current: ClassDefinition | None, old: ClassDefinition | None) -> bool:
@@ -134,14 +153,13 @@ class SchemaRelaxer:
 
     def _plan_temporary_class(self, current: Item) -> Item:
         """Return a renamed copy of a class, in which its records keep their kind, and add the task to drop the copy."""
-        name = current.name + _TEMPORARY_SUFFIX
+        name = current.name + TEMPORARY_SUFFIX
         while build_class_key(name) in self._live_items.keys() | self._traced_keys:
             name += "_"
         temporary = copy.deepcopy(current)
         temporary.name = name
         temporary.custom_fields[ORIGINAL_NAME_FIELD] = current.name
-        drop_task = ItemTask(original=None, expected=[None], writer=0, selected_values=[])
-        self._tasks.setdefault(build_class_key(name), drop_task)
+        add_drop_task(self._tasks, build_class_key(name))
         return temporary
 
     def _relax_class(self, current: ClassDefinition | None, old: ClassDefinition | None) -> Item:
@@ -159,7 +177,7 @@ class SchemaRelaxer:
             relaxed.default_cluster_id = relaxed.cluster_ids[0]
 
         if current is not None and old is not None and current.super_classes != old.super_classes:
-            relaxed.super_classes[:] = [name for name in old.super_classes if name in current.super_classes]
+            relaxed.super_classes[:] = self._list_shared_superclasses(old.name)
             # The nodes let a class enter the graph before it has records, and leave it after they are gone.
             for root in _GRAPH_ROOTS:
                 is_in_graph = self._live.is_subclass(current.name, root) or self._final.is_subclass(old.name, root)
@@ -167,16 +185,48 @@ class SchemaRelaxer:
                     relaxed.super_classes.append(root)
         return relaxed
 
+    def _list_shared_superclasses(self, class_name: str) -> list[str]:
+        """Return the nearest superclasses that a class has in both schemas, directly or not."""
+        live_ancestors = _collect_ancestors(self._live, class_name)
+        names: list[str] = []
+        reached: set[str] = set()
+        for ancestor in self._final.list_class_and_superclasses(class_name)[1:]:
+            name = to_lower_case(ancestor.name)
+            if name in live_ancestors and name not in reached:
+                names.append(ancestor.name)
+                reached |= _collect_ancestors(self._live, name) & _collect_ancestors(self._final, name)
+        return names
 
-def _relax_property(old: PropertyDefinition, versions: list[Item]) -> PropertyDefinition:
-    """Return a property with only the constraints that `old` and all later `versions` of it share.
 
-    A dropped property also comes back at once, without constraints, because it may hide a superclass's property.
+def _collect_ancestors(schema: Schema, class_name: str) -> set[str]:
+    """Return the lower-case names of a class's direct and indirect superclasses."""
+    return {to_lower_case(ancestor.name) for ancestor in schema.list_class_and_superclasses(class_name)[1:]}
+
+
+def _relax_property(old: PropertyDefinition, current: PropertyDefinition | None) -> PropertyDefinition:
+    """Return the old property without the constraints that the current one lacks, and with the weaker of two bounds.
+
+    Two regexps, or the bounds of a length and of a number, cannot be compared. The old one is used then.
     """
-    if any(version is None or version.type != old.type for version in versions):
-        return PropertyDefinition(name=old.name, type="ANY", collate=old.collate)
+    current = current or PropertyDefinition()
     relaxed = copy.deepcopy(old)
+    current_attributes = {attribute.name for attribute, _ in current.ListFields()}
     for attribute in _CONSTRAINTS:
-        if any(getattr(version, attribute) != getattr(old, attribute) for version in versions):
+        if attribute not in current_attributes:
             relaxed.ClearField(attribute)  # type: ignore[arg-type]
+
+    types = {to_upper_case(old.type), to_upper_case(current.type)}
+    if len(types) == 1 or types <= set(NUMBER_TYPES) or types <= set(TIME_TYPES):
+        old_min, old_max = _parse_bounds(old)
+        current_min, current_max = _parse_bounds(current)
+        if old_min is not None and current_min is not None and current_min < old_min:
+            relaxed.min = current.min
+        if old_max is not None and current_max is not None and current_max > old_max:
+            relaxed.max = current.max
     return relaxed
+
+
+def _parse_bounds(declared: PropertyDefinition) -> tuple[Decimal | None, Decimal | None]:
+    for constraint in compile_constraints([ClassDefinition(properties=[declared])]):
+        return constraint.min, constraint.max
+    return None, None

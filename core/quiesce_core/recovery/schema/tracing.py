@@ -17,6 +17,9 @@ from quiesce.unicode import to_lower_case
 from quiesce.v1.databases_pb2 import Database, IndexDefinition, PreserveSection, RecordCluster
 from quiesce_core.recovery.tracing import VersionAuthor
 
+# The undo appends this to the name of a class or an index while another one has that name.
+TEMPORARY_SUFFIX = "_being_undone"
+
 
 class ItemKind(Enum):
     """The kinds of item. The values are nouns for messages."""
@@ -82,13 +85,14 @@ def split_definition(definition: Database) -> dict[ItemKey, Item]:
         for declared in class_definition.properties:
             items[ItemKey(ItemKind.PROPERTY, declared.name, to_lower_case(attributes.name))] = declared
     for index in definition.indexes:
-        items[ItemKey(ItemKind.INDEX, index.name)] = _strip_index_state(index)
+        items[ItemKey(ItemKind.INDEX, index.name)] = strip_index_state(index)
     for section, text in sorted(definition.preserved.items()):
         items[ItemKey(ItemKind.SECTION, section)] = PreserveSection(section=section, json=text)
     return items
 
 
-def _strip_index_state(index: IndexDefinition) -> IndexDefinition:
+def strip_index_state(index: IndexDefinition) -> IndexDefinition:
+    """Return an index without its id and the state of its build."""
     stripped = copy.deepcopy(index)
     for name in ("id", "build", "maintained"):
         stripped.ClearField(name)
@@ -159,6 +163,11 @@ class ItemTask(NamedTuple):
     selected_values: list[Item]
 
 
+def add_drop_task(tasks: dict[ItemKey, ItemTask], key: ItemKey) -> None:
+    """Make the undo drop an item that it creates only for the time being."""
+    tasks.setdefault(key, ItemTask(original=None, expected=[None], writer=0, selected_values=[]))
+
+
 class SchemaTrace:
     """What the selected statements did to a definition, and what happened to it afterwards.
 
@@ -203,6 +212,6 @@ class SchemaTrace:
                 tasks[key] = ItemTask(trace.pending.original, [latest], trace.pending.writer, trace.selected_values)
             elif key.kind in (ItemKind.PROPERTY, ItemKind.INDEX) and latest and not trace.is_last_set_by_others:
                 # The item is back at its old value, but there may still be work. A migration may have lifted a
-                # constraint for a while, and the undo must then do the same. An index may not be built yet.
+                # constraint for a while, and the undo's writes must then ignore it. An index may not be built yet.
                 tasks[key] = ItemTask(latest, [latest], 0, trace.selected_values)
         return tasks

@@ -8,7 +8,8 @@ change or a lost response therefore needs no special handling. See docs/decision
 import contextlib
 import copy
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Set
+from typing import NamedTuple
 
 from quiesce.errors import (
     DefinitionOutdated,
@@ -24,15 +25,39 @@ from quiesce.v1.databases_pb2 import ClassDefinition, Database, PropertyDefiniti
 from quiesce.v1.recovery_job_pb2 import RECORD_ACTION_CONFLICT, RECORD_ACTION_REVERT, PlannedSchemaChange, RecordAction
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.recovery.attempt import RecoveryAttempt
+from quiesce_core.recovery.schema.indexes import IndexTransition
 from quiesce_core.recovery.schema.planning import ItemConflict, SchemaPlanner, count_cluster_records
-from quiesce_core.recovery.schema.tracing import ItemKey, ItemKind, SchemaTrace, build_class_key, split_definition
+from quiesce_core.recovery.schema.tracing import (
+    ItemKey,
+    ItemKind,
+    SchemaTrace,
+    add_drop_task,
+    build_class_key,
+    split_definition,
+)
 from quiesce_core.recovery.writer import LiveDatabase
 from quiesce_core.schema.changes import replace_definition
 from quiesce_core.schema.compiled_schema import CompiledSchema
 
 
+class _Step(NamedTuple):
+    """A definition to set, and the record clusters that are closed to other writers from then on."""
+
+    definition: Database
+    closed_clusters: Set[int]
+    # Whether the undo ends with this step, which then removes its marker.
+    is_last: bool = False
+
+
+# Plans a step. The argument is the name of the index whose build the step starts, or an empty string.
+type _StepPlanner = Callable[[str], _Step]
+
+
 class SchemaUndo:
-    """Reverts the schema changes in a trace. Call `check_record_counts`, `relax_schema`, and finally `restore_schema`.
+    """Reverts the schema changes in a trace.
+
+    Call `check_record_counts`, then `close_classes` and `relax_schema` if there are records to write, and finally
+    `restore_schema`.
 
     Args:
         trace: what the selected statements did to the definition.
@@ -53,6 +78,9 @@ class SchemaUndo:
         self._conflict_action = conflict_action
         # Whether the cluster may have applied a step.
         self.has_begun = False
+        # The indexes that would reject the reverted values, so that their classes are closed instead.
+        self._violated_indexes: set[str] = set()
+        self._closed_by_earlier_run = self._get_closed_clusters()
         self._make_plan(record_counts=None)
         self._descriptions = self._describe_differences()
         self._has_records_to_write = False
@@ -62,8 +90,9 @@ class SchemaUndo:
         self._plan = self._planner.plan(live, record_counts)
         # If the nodes would reject the final definition, fail now instead of after the records.
         self.final_schema = self._preview(self._plan.final)
-        # The schema under which the records are written.
-        self.relaxed_schema = self._preview(self._plan.relaxed)
+        self._indexes = IndexTransition(live, Schema(self._plan.final))
+        self._relaxed = self._indexes.add_to_relaxed(Schema(self._plan.relaxed), self._violated_indexes)
+        self._relaxed_schema = self._preview(self._relaxed)
         self.clusters_to_drop = live.clusters.keys() - {cluster.id for cluster in self._plan.final.clusters}
 
     def _preview(self, target: Database) -> CompiledSchema:
@@ -72,6 +101,35 @@ class SchemaUndo:
         next_index = max((index.id for index in definition.indexes), default=0) + 1
         # `next_cluster` is not used, because every record cluster in a plan has its id.
         return CompiledSchema(replace_definition(definition, target, next_cluster=0, next_index=next_index).message)
+
+    def build_write_schema(self, *, is_relaxed: bool) -> CompiledSchema:
+        """Return the schema that the reverted records must satisfy. `is_relaxed` is true after `relax_schema`.
+
+        It lacks the constraints of the reverted properties, which bind only other writers. The migration may have
+        lifted them for a while, and an old value may be older than its constraint.
+        """
+        schema = self._live.schema if is_relaxed else self._relaxed_schema
+        if not self._live.undo.can_mark:
+            return schema
+        definition = copy.deepcopy(schema.definition)
+        for owner in definition.classes:
+            for declared in owner.properties:
+                key = ItemKey(ItemKind.PROPERTY, declared.name, to_lower_case(owner.name))
+                if key in self._planner.tasks and key not in self._planner.conflicts:
+                    declared.CopyFrom(PropertyDefinition(name=declared.name, type="ANY"))
+        return CompiledSchema(definition)
+
+    def lift_indexes(self, violated_names: Set[str]) -> bool:
+        """Do without the indexes that reject the drafted records, as far as the undo drops or builds them anyway.
+
+        Return True if that has changed the plan, which outdates the draft.
+        """
+        if violated_names <= self._violated_indexes:
+            return False
+        relaxed = self._relaxed
+        self._violated_indexes |= violated_names
+        self._make_plan(record_counts=None)
+        return self._relaxed != relaxed
 
     def check_record_counts(self, added_records: Mapping[int, int]) -> bool:
         """Plan again, now that the records are drafted. Return False if that found conflicts, which outdate the draft.
@@ -85,6 +143,11 @@ class SchemaUndo:
         self._make_plan(record_counts)
         return len(self._planner.conflicts) == conflict_count
 
+    def check_level(self) -> None:
+        """Raise LevelTooLow if the undo has to rename an index or close a class, and the nodes cannot do that yet."""
+        if self._indexes.list_replaced(self._indexes.returning) or self._list_clusters_without_index():
+            self._live.undo.check_can_close()
+
     def refuse_conflicts(self) -> None:
         """Raise UndoSchemaConflict if there is a conflict, unless conflicts are skipped."""
         conflicts = list(self._planner.conflicts.values())
@@ -94,24 +157,60 @@ class SchemaUndo:
 
     # --- steps
 
-    async def relax_schema(self) -> None:
-        """Remove the added constraints and indexes, and bring back the dropped classes without theirs."""
+    async def close_classes(self) -> bool:
+        """Close the existing classes that `relax_schema` would close. Return True if any of them was still open.
+
+        The caller must then check its plan again, because a write may have arrived just before the closing.
+        """
         self._has_records_to_write = True
+        closed_clusters = self._plan_relaxing_step().closed_clusters & self._live.schema.clusters.keys()
+        if closed_clusters <= self._get_closed_clusters():
+            return False
+        await self._reach_step(lambda: _Step(self._live.schema.definition, closed_clusters))
+        return True
+
+    async def reopen_classes(self) -> None:
+        """Revert `close_classes`, so that the write which has stopped the undo can be corrected."""
+        await self._reach_step(lambda: _Step(self._live.schema.definition, self._closed_by_earlier_run))
+
+    async def relax_schema(self) -> None:
+        """Remove the rules that only the live schema has, and bring back the dropped classes."""
         await self._change_classes(self._plan_relaxing_step)
+        for index in self._relaxed.indexes:
+            if not index.id:
+                await self._restore_index(index.name, self._plan_relaxing_step)
 
     def is_final(self) -> bool:
         """Return whether the live definition needs no further step."""
         return self._is_live(self._plan.final) and self._live.has_marker_of_step(continues=False)
 
-    def _plan_relaxing_step(self) -> Database:
+    def _plan_relaxing_step(self, name_to_build: str = "") -> _Step:
         self._make_plan(record_counts=None)
         self.refuse_conflicts()
-        return _omit_new_indexes(self._plan.relaxed)
+        definition = IndexTransition(self._live.schema, Schema(self._relaxed)).plan_step(name_to_build)
+        closed_clusters = self._get_closed_clusters() | self._list_clusters_without_index()
+        # A returning class has its unique indexes at once, so it can stay open in a cluster that cannot close it.
+        if self._live.undo.can_mark:
+            closed_clusters |= _list_returning_clusters(self._live.schema, self.final_schema, self._relaxed_schema)
+        return _Step(definition, closed_clusters & self._relaxed_schema.clusters.keys())
+
+    def _list_clusters_without_index(self) -> set[int]:
+        """Return the record clusters that the relaxed definition deprives of an index which they need."""
+        relaxed = self._relaxed_schema
+        clusters = set(self._indexes.find_unguarded_clusters(relaxed))
+        for index in self._indexes.list_replaced(self._indexes.returning):
+            if index.name in self._violated_indexes:
+                clusters.update(relaxed.list_cluster_ids(index.class_name))
+        return clusters
+
+    def _get_closed_clusters(self) -> frozenset[int]:
+        return self._live.schema.clusters_closed_by_undo
 
     async def restore_schema(self) -> None:
         """Drop the added classes, restore the old constraints, and then build the old indexes one by one.
 
-        A conflict that arises this late stops nothing else, so that the schema does not stay relaxed.
+        A conflict that arises this late stops nothing else, so that the schema does not stay relaxed, and no class
+        stays closed.
 
         Raises:
             UndoSchemaConflict: something was not reverted, and conflicts are not skipped.
@@ -119,51 +218,60 @@ class SchemaUndo:
         self._has_records_to_write = False
         await self._live.refresh_schema()
         await self._change_classes(self._plan_restoring_step)
-        for key, task in list(self._planner.tasks.items()):
-            if key.kind is ItemKind.INDEX and task.original is not None and key not in self._planner.conflicts:
-                await self._restore_index(key)
+        for name in self._indexes.list_unbuilt_names():
+            key = ItemKey(ItemKind.INDEX, name)
+            if key in self._planner.tasks and key not in self._planner.conflicts:
+                await self._restore_index(name, self._plan_restoring_step)
         self.refuse_conflicts()
-        await self._reach_definition(self._plan_restoring_step, is_last=True)
+        await self._reach_step(lambda: self._plan_restoring_step()._replace(is_last=True))
 
-    def _plan_restoring_step(self, new_index_name: str = "") -> Database:
-        """Return the final definition, in which only the index `new_index_name` has to be built."""
+    def _plan_restoring_step(self, name_to_build: str = "") -> _Step:
         self._make_plan(count_cluster_records(self._live.schema))
-        return _omit_new_indexes(self._plan.final, except_name=new_index_name)
+        indexes = self._indexes
+        definition = indexes.plan_step(name_to_build)
+        unbuilt_names = indexes.list_unbuilt_names()
+        closed_clusters = set(indexes.find_unguarded_clusters(Schema(definition)))
+        for name in unbuilt_names:
+            cluster_ids = self.final_schema.list_cluster_ids(self.final_schema.indexes[name].class_name)
+            closed_clusters |= self._get_closed_clusters().intersection(cluster_ids)
+        # The marker must outlast an index build and a conflict, because both can leave the undo unfinished.
+        return _Step(definition, closed_clusters, is_last=not (unbuilt_names or self._planner.conflicts))
 
-    async def _change_classes(self, plan_step: Callable[[], Database]) -> None:
-        """Reach a definition without new indexes. A class whose records do not fit into its indexes is a conflict."""
+    async def _change_classes(self, plan_step: _StepPlanner) -> None:
+        """Reach a definition without index builds. A class whose records do not fit into its indexes is a conflict."""
         try:
-            await self._reach_definition(plan_step)
+            await self._reach_step(lambda: plan_step(""))
         except (DuplicateKey, InvalidDocument) as error:
             detail = _explain_index_failure(error.reason, error.fields)
-            for key in _list_classes_entering_indexes(self._live.schema, Schema(plan_step())):
+            for key in _list_classes_entering_indexes(self._live.schema, Schema(plan_step("").definition)):
                 self._planner.add_conflict(ItemConflict(key, detail))
-            await self._reach_definition(plan_step)
+            await self._reach_step(lambda: plan_step(""))
 
-    async def _restore_index(self, key: ItemKey) -> None:
-        """Create an index if it is missing, and wait until it is built. If that fails, the index is a conflict."""
-        name = str(key.name)
+    async def _restore_index(self, name: str, plan_step: _StepPlanner) -> None:
+        """Build an index, and put it in the place of those that it replaces. If that fails, the index is a conflict."""
+        build_name = self._indexes.choose_build_name(name)
+        if build_name != name:
+            add_drop_task(self._planner.tasks, ItemKey(ItemKind.INDEX, build_name))
+        if problem := await self._build_index(name, build_name, plan_step):
+            self._planner.add_conflict(ItemConflict(ItemKey(ItemKind.INDEX, name), problem))
+        await self._reach_step(lambda: plan_step(""))
+
+    async def _build_index(self, name: str, build_name: str, plan_step: _StepPlanner) -> str:
+        """Create an index if it is missing, and wait until it is built. Return why that failed, or an empty string."""
         try:
-            await self._create_index(name)
+            # Stop as soon as the index exists, because a failed build would be planned again and again.
+            await self._reach_step(lambda: None if build_name in self._live.schema.indexes else plan_step(name))
         except (DuplicateKey, InvalidDocument) as error:
             # The nodes build a small index within the step, and reject the step if the build fails.
-            self._planner.add_conflict(ItemConflict(key, _explain_index_failure(error.reason, error.fields)))
-            return
+            return _explain_index_failure(error.reason, {**error.fields, "index": name})
 
-        await self._wait_for_build(name)
-        index = self._live.schema.indexes.get(name)
+        await self._wait_for_build(build_name)
+        index = self._live.schema.indexes.get(build_name)
         if index is None:
-            self._planner.add_conflict(ItemConflict(key, "a later statement dropped it again"))
-        elif index.build.failure:
-            detail = _explain_index_failure(index.build.failure, index.build.fields)
-            self._planner.add_conflict(ItemConflict(key, detail))
-
-    async def _create_index(self, name: str) -> None:
-        def plan_step() -> Database | None:
-            # Stop as soon as the index exists, because a failed build would be planned again and again.
-            return None if name in self._live.schema.indexes else self._plan_restoring_step(name)
-
-        await self._reach_definition(plan_step)
+            return "a later statement dropped it again"
+        if index.build.failure:
+            return _explain_index_failure(index.build.failure, {**index.build.fields, "index": name})
+        return ""
 
     async def _wait_for_build(self, index_name: str) -> None:
         await self._live.client.raw.wait_for_index_builds(
@@ -175,31 +283,35 @@ class SchemaUndo:
         )
         await self._live.refresh_schema()
 
-    async def _reach_definition(self, plan_step: Callable[[], Database | None], *, is_last: bool = False) -> None:
-        """Apply the step that `plan_step` returns, until it returns None or the live definition."""
+    async def _reach_step(self, plan_step: Callable[[], _Step | None]) -> None:
+        """Apply the step that `plan_step` returns, until it returns None or a step that would change nothing."""
         for _ in range(RECOVERY_WRITE_ATTEMPTS):
-            target = plan_step()
-            if target is None:
+            step = plan_step()
+            if step is None or (self._has_marker_for(step) and self._is_live(step.definition)):
                 return
-            # The marker must outlast an index build and a conflict, because both can leave the undo unfinished.
-            is_complete = target == self._plan.final and all(index.id for index in target.indexes)
-            continues = self._has_records_to_write or not (is_last or (is_complete and not self._planner.conflicts))
-            if self._is_live(target):
-                needs_marker = self._has_records_to_write or not continues
-                if not needs_marker or self._live.has_marker_of_step(continues=continues):
-                    return
             self._attempt.report_progress("schema")
             await self._attempt.check_ownership()
-            self._planner.expect_definition(target)
+            self._planner.expect_definition(step.definition)
             hit_failpoint("recovery.undo.schema.before")
             with contextlib.suppress(DefinitionOutdated):
                 # A step whose response was lost cannot do harm later, because it expects today's definition.
                 with contextlib.suppress(OutcomeUnknown):
-                    await self._live.replace_definition(target, final=self._plan.final, continues=continues)
+                    await self._live.replace_definition(
+                        step.definition,
+                        final=self._plan.final,
+                        continues=not step.is_last,
+                        closed_clusters=step.closed_clusters,
+                    )
                 self.has_begun = True
             hit_failpoint("recovery.undo.schema.after")
             await self._live.refresh_schema()
         raise RecoveryContended(detail=f"the schema changed during each of {RECOVERY_WRITE_ATTEMPTS} attempts")
+
+    def _has_marker_for(self, step: _Step) -> bool:
+        """Return whether the marker alone is no reason to apply a step."""
+        if step.is_last or self._has_records_to_write:
+            return self._live.has_marker_of_step(continues=not step.is_last, closed_clusters=step.closed_clusters)
+        return step.closed_clusters == self._get_closed_clusters()
 
     def _is_live(self, target: Database) -> bool:
         live = self._live.schema.definition
@@ -268,12 +380,13 @@ def _has_other_order(class_name: str, live: Schema, properties: Iterable[Propert
     return live_names != target_names and set(live_names) == set(target_names)
 
 
-def _omit_new_indexes(definition: Database, except_name: str = "") -> Database:
-    """Return a definition without the indexes that must be built, except for the index `except_name`."""
-    reduced = copy.deepcopy(definition)
-    reduced.ClearField("indexes")
-    reduced.indexes.extend(index for index in definition.indexes if index.id or index.name == except_name)
-    return reduced
+def _list_returning_clusters(live: Schema, final: Schema, relaxed: Schema) -> set[int]:
+    """Return the record clusters of the classes that return from a drop, including those of a class with their name."""
+    clusters: set[int] = set()
+    for definition in final.classes.values():
+        if definition.cluster_ids and live.clusters.keys().isdisjoint(definition.cluster_ids):
+            clusters.update(relaxed.get_class(definition.name).cluster_ids)
+    return clusters
 
 
 def _list_classes_entering_indexes(live: Schema, target: Schema) -> Iterator[ItemKey]:

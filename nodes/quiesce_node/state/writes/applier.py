@@ -72,7 +72,7 @@ def apply_write_request(
     strict_values: bool,
     checks_only_changes: bool,
     closes_security: bool,
-    closed_by_undo: frozenset[int],
+    is_undo: bool,
     zone: ZoneOffsets | None,
 ) -> None:
     """Execute the operations of a write request, collect their effects in `write_set`, and fill in `response`.
@@ -80,8 +80,8 @@ def apply_write_request(
     On success, the caller commits the write set. On error, it must discard both the write set and the response.
     `encoded` is the serialized request, which the native fast path reads. All work is charged to `budget`.
     `strict_values` enables the rules of `levels.has_strict_values`, and `closes_security` refuses the security classes.
-    `closed_by_undo` are the record clusters that an undo has closed to this write.
     With `checks_only_changes`, an update may keep invalid values in the fields that it does not change.
+    `is_undo` marks a write of the unfinished undo, which may use closed classes and has checked its own constraints.
     `zone` is the database's time zone as the leader has logged it, or None if DATEs count as plain times.
 
     Raises:
@@ -105,7 +105,7 @@ def apply_write_request(
         strict_values=strict_values,
         checks_only_changes=checks_only_changes,
         closes_security=closes_security,
-        closed_by_undo=closed_by_undo,
+        is_undo=is_undo,
         zone=zone,
     )
     try:

@@ -6,7 +6,7 @@ with the half-reverted data that it describes. See docs/decisions/0126.
 
 from quiesce.internal.v1.database_recovery_pb2 import ReplaceDefinitionRequest
 from quiesce.records.undo_marker import build_closed_error
-from quiesce.v1.databases_pb2 import Database
+from quiesce.v1.databases_pb2 import Database, UnfinishedUndo
 from quiesce_core.schema.compiled_schema import CompiledSchema
 
 
@@ -18,11 +18,9 @@ def set_marker(definition: Database, request: ReplaceDefinitionRequest, user: st
         definition.unfinished_undo.user = user
 
 
-def find_closed_clusters(schema: CompiledSchema, statement_id: int, user: str) -> frozenset[int]:
-    """Return the record clusters that are closed to a statement. The user matters, because anyone can copy an id."""
-    marker = schema.definition.unfinished_undo
-    is_own_write = marker.statement_ids[-1:] == [statement_id] and user == marker.user
-    return frozenset() if is_own_write else schema.clusters_closed_by_undo
+def is_write_of_undo(marker: UnfinishedUndo, statement_id: int, user: str) -> bool:
+    """Return whether a write belongs to the unfinished undo. The user matters, because anyone can copy an id."""
+    return marker.statement_ids[-1:] == [statement_id] and user == marker.user
 
 
 def check_closed_classes(old: CompiledSchema, new: CompiledSchema, dropped_clusters: list[int]) -> None:

@@ -39,7 +39,7 @@ class WriteDraft:
         strict_values: bool,
         checks_only_changes: bool,
         closes_security: bool,
-        closed_by_undo: frozenset[int],
+        is_undo: bool,
         zone: ZoneOffsets | None,
     ) -> None:
         self.write_set = write_set
@@ -49,7 +49,9 @@ class WriteDraft:
         self.checks_only_changes = checks_only_changes
         # The security classes that this write must not touch. An import of a new database may write to them.
         self.closed_classes = schema.security if closes_security and not schema.importing else NOTHING_CLOSED
-        self._closed_by_undo = closed_by_undo
+        self._closed_by_undo = () if is_undo else schema.clusters_closed_by_undo
+        # An undo may have to restore values that the constraints forbid, which must stay in force for other writers.
+        self._checks_constraints = not is_undo
         # Set if a DATE may be stored in several forms, which count as one value. See `quiesce.date_keys`.
         self._zone = zone
         # The unique keys whose twins `finish` must check.
@@ -129,7 +131,7 @@ class WriteDraft:
         old_values: tuple[Any, ...] | None = None,
     ) -> None:
         """Check a record's field values against the given constraints. `old_values` is None for a new record."""
-        if not constraints:
+        if not (constraints and self._checks_constraints):
             return
         self.budget.pay_for_constraints(plan.prices, values)
         if old_values is not None and self.checks_only_changes:
@@ -145,7 +147,7 @@ class WriteDraft:
 
     def check_unsupported_patterns(self, plan: ClassPlan, body: bytes, old_body: bytes | None) -> None:
         """Refuse a new or changed string in a property whose regexp cannot be evaluated. Raises ConstraintViolated."""
-        if not self.strict_values or plan.read_unchecked_fields is None:
+        if not (self.strict_values and self._checks_constraints) or plan.read_unchecked_fields is None:
             return
         values = self.budget.read_values(plan.read_unchecked_fields, body)
         old_values = None if old_body is None else self.budget.read_values(plan.read_unchecked_fields, old_body)
