@@ -40,9 +40,9 @@ def test_class_stays_closed_until_the_undo_is_finished_or_abandoned(tmp_path: Pa
     def start_paused_undo(name: str) -> str:
         until(lambda: not run(f"restore-points create {name}").code, 60, "the archiver runs")
         shop.command("DROP CLASS Note")
-        job = json.loads(run_ok(f"undo --since {name} --database shop --yes --detach --output json"))
+        job_id = run_ok(f"undo --since {name} --database shop --yes --detach").split()[-1]
         until(paused.exists, 60, "the class is back, without its records")
-        return job["id"]
+        return job_id
 
     def cancel(job_id: str) -> dict[str, str]:
         run(f"jobs cancel {job_id} --yes")
