@@ -538,7 +538,7 @@ Global___VertexKey: _TypeAlias = VertexKey  # noqa: Y015
 
 @_typing.final
 class Update(_message.Message):
-    """Replaces the content of a record.
+    """Replaces the content of a record. From cluster level 6, only the fields that change are checked against the schema.
 
     A vertex keeps its edge fields (see Create), so the body can omit them. If the body includes an edge field whose
     links differ from the links stored before the batch, the batch is rejected with EDGE_FIELD_CHANGED.

@@ -55,7 +55,7 @@ FOREIGN_VALUES = {
     "textual": ('"2014-05-13 16:53:20"', "t"),
     "in_stock": ("1E0", ""),
 }
-# Each of these sets `other` to 1. A statement that replaces the whole record assigns all fields.
+# Each of these sets `other` to 1.
 STATEMENTS = (
     "UPDATE {rid} SET other = 1",
     "UPDATE Item INCREMENT other = 1 WHERE @rid = {rid}",
@@ -119,9 +119,15 @@ def list_routes(site: ArchivedSite, database: Database) -> list[Callable[[RID], 
     ]
 
 
-@pytest.mark.extended
-def test_undo_of_every_type_change_is_exact_after_updates_of_another_field(site: ArchivedSite) -> None:
-    pairs = {f"{old}_to_{new}": (old, new) for old, new in permutations(VALUES, 2)}
+@pytest.mark.parametrize(
+    "types",
+    [
+        pytest.param(["INTEGER", "DOUBLE", "DECIMAL", "STRING", "EMBEDDED", "LINKSET"], id="some"),
+        pytest.param(list(VALUES), id="all", marks=pytest.mark.long),
+    ],
+)
+def test_undo_of_a_type_change_is_exact_after_updates_of_another_field(site: ArchivedSite, types: list[str]) -> None:
+    pairs = {f"{old}_to_{new}": (old, new) for old, new in permutations(types, 2)}
     values = {name: VALUES[old] for name, (old, _) in pairs.items()}
     site.sql("CREATE CLASS Item EXTENDS V", "CREATE PROPERTY Item.key INTEGER", "CREATE INDEX Item.key UNIQUE")
     properties = [PropertyDefinition(name=name, type=old) for name, (old, _) in pairs.items()]
@@ -132,7 +138,7 @@ def test_undo_of_every_type_change_is_exact_after_updates_of_another_field(site:
         # These encode all values again, so they keep each value and type, but not a foreign spelling.
         replacing_routes = [
             lambda rid: database.write([update(rid, database.get_one(rid) | {"other": 1})]),
-            lambda rid: database.write([update(rid, site.read(rid).document() | {"other": 1})]),
+            lambda rid: database.write([update(rid, site.read(rid).decode() | {"other": 1})]),
             lambda rid: database.run_transaction(
                 lambda tx: tx.write([update(rid, site.read(rid).decode() | {"other": 1})])
             ),
