@@ -842,7 +842,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "update-converts-other-fields",
         breaks="after the undo of a type change, a record that was updated meanwhile keeps the converted value",
-        kill="pytest tests/integration/core/recovery/test_unassigned_fields.py -k type_change",
+        kill="pytest tests/integration/core/recovery/test_unassigned_fields.py -k some",
         where="quiesce.records.editing:BodyEditor.encode_assigned",
         changes={"name in assigned_names": "True"},
     ),
