@@ -191,7 +191,7 @@ def test_a_value_that_contradicts_its_property_is_read_as_its_key(database: SqlD
         assert database.query("SELECT FROM T WHERE tags CONTAINS '02'") == []
     database.run("UPDATE T SET other = 1")
     with database.open_view() as view:
-        assert next(view.get([RID(6, 0)])).document() == {"@class": "T", **expected, "other": 1}
+        assert next(view.get([RID(6, 0)])).document() == {"@class": "T", **fields, "other": 1}
 
 
 @pytest.mark.parametrize("order", ["ASC", "DESC"])
