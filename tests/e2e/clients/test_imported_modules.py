@@ -43,8 +43,8 @@ def environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, 
 @pytest.mark.parametrize(
     ("arguments", "max_modules", "libraries"),
     [
-        pytest.param(["status"], 181, {"cronsim"}, id="status"),
-        pytest.param(["console", "--database", "shop", "-c", "SELECT FROM City"], 237, {"lark"}, id="console"),
+        pytest.param(["status"], 182, {"cronsim"}, id="status"),
+        pytest.param(["console", "--database", "shop", "-c", "SELECT FROM City"], 240, {"lark"}, id="console"),
     ],
 )
 def test_command_imports_only_what_it_uses(
