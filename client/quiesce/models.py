@@ -1079,10 +1079,12 @@ class PartChanges(Model[recovery_job_pb2.PartChanges], message=recovery_job_pb2.
     Attributes:
         records: ``list[PlannedRecord]``.
         schema_changes: ``list[PlannedSchemaChange]``. Only for an undo. They are sent before all records.
+        violations: ``list[SchemaViolation]``. Only for an undo. They are sent after all records.
     """
 
     records: list[PlannedRecord]
     schema_changes: list[PlannedSchemaChange]
+    violations: list[SchemaViolation]
 
 
 class PartReport(Model[recovery_job_pb2.PartReport], message=recovery_job_pb2.PartReport):
@@ -1119,6 +1121,9 @@ class PartReport(Model[recovery_job_pb2.PartReport], message=recovery_job_pb2.Pa
             first. A dry run streams all of them.
         finishes_undo: ``bool``. The undo completes an unfinished one. That reopens its classes, even if nothing else is
             left to do.
+        violations: ``int``. Set only for an undo: the number of later or skipped records that violate the restored
+            schema. They are kept.
+        listed_violations: ``list[SchemaViolation]``. The first 1,000 of these records. A dry run streams all of them.
     """
 
     selected: int
@@ -1140,6 +1145,8 @@ class PartReport(Model[recovery_job_pb2.PartReport], message=recovery_job_pb2.Pa
     skipped_schema_changes: int
     listed_schema_changes: list[PlannedSchemaChange]
     finishes_undo: bool
+    violations: int
+    listed_violations: list[SchemaViolation]
 
 
 class PlannedRecord(Model[recovery_job_pb2.PlannedRecord], message=recovery_job_pb2.PlannedRecord):
@@ -2119,6 +2126,20 @@ class Schedule(Model[policies_pb2.Schedule], message=policies_pb2.Schedule):
     missed: Literal['unspecified', 'run once', 'skip']
     retries: int | None
     retry_pause: timedelta
+
+
+class SchemaViolation(Model[recovery_job_pb2.SchemaViolation], message=recovery_job_pb2.SchemaViolation):
+    """A record that an undo keeps, although it violates a constraint or a property type of the restored schema.
+
+    Attributes:
+        id: ``RID | None``.
+        class_name: ``str``.
+        detail: ``str``. A human-readable description of its first violation, without values.
+    """
+
+    id: RID | None
+    class_name: str
+    detail: str
 
 
 class ScrubStatus(Model[node_pb2.ScrubStatus], message=node_pb2.ScrubStatus):

@@ -26,6 +26,7 @@ from quiesce.v1.recovery_job_pb2 import (
     PlannedSchemaChange,
     RecoverRequest,
     RecoverySelection,
+    SchemaViolation,
 )
 from quiesce_cli.json_forms import format_enum
 from quiesce_cli.terminal.options import COUNT, ParsedValue
@@ -176,6 +177,13 @@ def format_planned_schema_change(change: PlannedSchemaChange) -> str:
     return escape_to_single_line(f"{action:9}  {change.description}{records}{detail}")
 
 
+def format_violation(violation: SchemaViolation) -> str:
+    """Describe a record that violates the schema which an undo restores, in a single line."""
+    return escape_to_single_line(
+        f"violation  {RID.from_proto(violation.id)} {violation.class_name}  {violation.detail}"
+    )
+
+
 def changes_anything(part: PartReport) -> bool:
     """Return whether a partial recovery writes any records or changes the schema."""
     record_counts = (part.put_back, part.overwritten, part.relinked, part.reverted, part.deleted)
@@ -221,6 +229,14 @@ def describe_part(job: Job, *, lists_skipped: bool = False) -> str:
         unlisted_count = part.skipped + part.omitted - len(part.skipped_records)
         unlisted_count += part.skipped_schema_changes - len(skipped_changes)
         if unlisted_count:
+            lines.append(f"And {unlisted_count:,} more. Rerun the command with `--dry-run` to list them all.")
+    if part.violations:
+        lines.append(
+            f"Warning: the old schema is violated by {format_amount(part.violations, 'records')}, which the undo keeps."
+        )
+    if lists_skipped:
+        lines += map(format_violation, part.listed_violations)
+        if unlisted_count := part.violations - len(part.listed_violations):
             lines.append(f"And {unlisted_count:,} more. Rerun the command with `--dry-run` to list them all.")
     if is_undo and report.statement_id:
         lines.append(f"To undo this: quiesce undo {format_statement_id(report.statement_id)}")

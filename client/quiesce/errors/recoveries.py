@@ -107,12 +107,13 @@ class UndoWriteRejected(UndoConflict):
 
 
 class UndoSchemaConflict(UndoConflict):
-    """The undo conflicts with later changes to the schema, or with later records in a class that it would drop."""
+    """The undo conflicts with later changes to the schema, or with later records that the old schema cannot hold."""
 
     template = (
         "The undo cannot {change}, because {detail}. Conflicts in the schema: {count}. Nothing was changed. Use "
-        "`dry_run=True` to list the conflicts, and undo the later statements first. Alternatively, use "
-        '`on_conflict="skip"` to revert everything else.'
+        "`dry_run=True` to list the conflicts, and undo the later statements or correct their records first. "
+        'Alternatively, use `on_conflict="skip"` to keep these parts as they are, a class with its current records, '
+        "and revert everything else."
     )
 
 

@@ -658,6 +658,8 @@ class PartReport(_message.Message):
     SKIPPED_SCHEMA_CHANGES_FIELD_NUMBER: _builtins.int
     LISTED_SCHEMA_CHANGES_FIELD_NUMBER: _builtins.int
     FINISHES_UNDO_FIELD_NUMBER: _builtins.int
+    VIOLATIONS_FIELD_NUMBER: _builtins.int
+    LISTED_VIOLATIONS_FIELD_NUMBER: _builtins.int
     selected: _builtins.int
     """The snapshot records that match the selection, excluding records that were added by following edges and links."""
     put_back: _builtins.int
@@ -685,6 +687,8 @@ class PartReport(_message.Message):
     skipped_schema_changes: _builtins.int
     finishes_undo: _builtins.bool
     """The undo completes an unfinished one. That reopens its classes, even if nothing else is left to do."""
+    violations: _builtins.int
+    """Set only for an undo: the number of later or skipped records that violate the restored schema. They are kept."""
     @_builtins.property
     def created_classes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The first 20 dropped classes that are recreated, which happens before the first write. `created_class_count` is
@@ -698,6 +702,10 @@ class PartReport(_message.Message):
     @_builtins.property
     def listed_schema_changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___PlannedSchemaChange]:
         """The first 100 of these changes, with the skipped ones first. A dry run streams all of them."""
+
+    @_builtins.property
+    def listed_violations(self) -> _containers.RepeatedCompositeFieldContainer[Global___SchemaViolation]:
+        """The first 1,000 of these records. A dry run streams all of them."""
 
     def __init__(
         self,
@@ -721,10 +729,12 @@ class PartReport(_message.Message):
         skipped_schema_changes: _builtins.int = ...,
         listed_schema_changes: _abc.Iterable[Global___PlannedSchemaChange] | None = ...,
         finishes_undo: _builtins.bool = ...,
+        violations: _builtins.int = ...,
+        listed_violations: _abc.Iterable[Global___SchemaViolation] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic", b"atomic", "created_class_count", b"created_class_count", "created_classes", b"created_classes", "dangling_links", b"dangling_links", "deleted", b"deleted", "finishes_undo", b"finishes_undo", "listed_schema_changes", b"listed_schema_changes", "omitted", b"omitted", "others_written_since", b"others_written_since", "overwritten", b"overwritten", "put_back", b"put_back", "relinked", b"relinked", "reverted", b"reverted", "schema_changes", b"schema_changes", "selected", b"selected", "skipped", b"skipped", "skipped_records", b"skipped_records", "skipped_schema_changes", b"skipped_schema_changes", "written_since", b"written_since"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic", b"atomic", "created_class_count", b"created_class_count", "created_classes", b"created_classes", "dangling_links", b"dangling_links", "deleted", b"deleted", "finishes_undo", b"finishes_undo", "listed_schema_changes", b"listed_schema_changes", "listed_violations", b"listed_violations", "omitted", b"omitted", "others_written_since", b"others_written_since", "overwritten", b"overwritten", "put_back", b"put_back", "relinked", b"relinked", "reverted", b"reverted", "schema_changes", b"schema_changes", "selected", b"selected", "skipped", b"skipped", "skipped_records", b"skipped_records", "skipped_schema_changes", b"skipped_schema_changes", "violations", b"violations", "written_since", b"written_since"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -738,25 +748,60 @@ class PartChanges(_message.Message):
 
     RECORDS_FIELD_NUMBER: _builtins.int
     SCHEMA_CHANGES_FIELD_NUMBER: _builtins.int
+    VIOLATIONS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def records(self) -> _containers.RepeatedCompositeFieldContainer[Global___PlannedRecord]: ...
     @_builtins.property
     def schema_changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___PlannedSchemaChange]:
         """Only for an undo. They are sent before all records."""
 
+    @_builtins.property
+    def violations(self) -> _containers.RepeatedCompositeFieldContainer[Global___SchemaViolation]:
+        """Only for an undo. They are sent after all records."""
+
     def __init__(
         self,
         *,
         records: _abc.Iterable[Global___PlannedRecord] | None = ...,
         schema_changes: _abc.Iterable[Global___PlannedSchemaChange] | None = ...,
+        violations: _abc.Iterable[Global___SchemaViolation] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["records", b"records", "schema_changes", b"schema_changes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["records", b"records", "schema_changes", b"schema_changes", "violations", b"violations"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PartChanges: _TypeAlias = PartChanges  # noqa: Y015
+
+@_typing.final
+class SchemaViolation(_message.Message):
+    """A record that an undo keeps, although it violates a constraint or a property type of the restored schema."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    CLASS_NAME_FIELD_NUMBER: _builtins.int
+    DETAIL_FIELD_NUMBER: _builtins.int
+    class_name: _builtins.str
+    detail: _builtins.str
+    """A human-readable description of its first violation, without values."""
+    @_builtins.property
+    def id(self) -> _records_pb2.RecordId: ...
+    def __init__(
+        self,
+        *,
+        id: _records_pb2.RecordId | None = ...,
+        class_name: _builtins.str = ...,
+        detail: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["class_name", b"class_name", "detail", b"detail", "id", b"id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SchemaViolation: _TypeAlias = SchemaViolation  # noqa: Y015
 
 @_typing.final
 class PlannedSchemaChange(_message.Message):

@@ -30,7 +30,7 @@ from quiesce_core.schema.constraints import check_constraints, check_read_only_u
 from quiesce_core.schema.updates import CHANGED_FIELDS_LEVEL, check_changed_values, inherits_invalid_keys
 
 # A placeholder for the record id at the end of a non-unique index key. Only its length matters here.
-_RID_BYTES = bytes(10)
+RID_PLACEHOLDER = bytes(10)
 
 
 class DraftChecker:
@@ -271,7 +271,7 @@ class DraftChecker:
         for index in class_rules.indexes:
             try:
                 old_keys, new_keys = (
-                    set() if state is None else set(build_index_entries(index, state, positions, _RID_BYTES, ""))
+                    set() if state is None else set(build_index_entries(index, state, positions, RID_PLACEHOLDER, ""))
                     for state in (old_values, new_values)
                 )
             except InvalidDocument:
@@ -310,7 +310,9 @@ class DraftChecker:
             return False
         values = plan.read_fields(record.body)[1]
         indexes = (index for index in plan.indexes if index.name == index_name)
-        return any(key in build_index_entries(index, values, plan.field_positions, _RID_BYTES, "") for index in indexes)
+        return any(
+            key in build_index_entries(index, values, plan.field_positions, RID_PLACEHOLDER, "") for index in indexes
+        )
 
 
 def find_strong_components(successors: Mapping[RID, Sequence[RID]]) -> Iterator[list[RID]]:

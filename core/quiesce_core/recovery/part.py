@@ -15,7 +15,7 @@ recovered by their high version (the *version floor*), because a list of their i
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Iterator, Sequence
+from collections.abc import AsyncGenerator, Iterator, Sequence, Set
 from itertools import chain, islice
 
 from quiesce.errors import (
@@ -57,10 +57,15 @@ from quiesce.v1.recovery_job_pb2 import (
     RecordAction,
     RecoverRequest,
     RecoveryReport,
+    SchemaViolation,
 )
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.checks import DraftChecker
+from quiesce_core.recovery.conflicts.copies import CopyFinder
+from quiesce_core.recovery.conflicts.indexes import IndexChecker
+from quiesce_core.recovery.conflicts.kept_schema import KeptSchema
+from quiesce_core.recovery.conflicts.violations import ViolationFinder
 from quiesce_core.recovery.fields import FieldDifference, add_field_changes, compare_fields
 from quiesce_core.recovery.hidden import get_target_database
 from quiesce_core.recovery.latest.changes import ArchiveRepository
@@ -194,6 +199,10 @@ class PartRecovery:
         self._schema_changes: list[SchemaChange] = []
         self._has_changed_schema = False
         self._schema_undo: SchemaUndo | None = None
+        self._dropped_clusters: Set[int] = frozenset()
+        self._violation_finder: ViolationFinder | None = None
+        self._violation_count = 0
+        self._listed_violations: list[SchemaViolation] = []
         # Start out with one atomic write, except to undo a statement that itself took several writes (`had_steps`).
         # A write of that size would delay all clients, and would rarely succeed on busy records.
         self._is_atomic = not request.undo.resolved.had_steps
@@ -241,10 +250,16 @@ class PartRecovery:
                 detail = f"a client may have deleted the lightweight edge between {task.vertex} and {task.target}"
                 raise RepeatedRecoveryUnsafe(detail=detail)
 
-    async def plan_schema_undo(self, trace: SchemaTrace) -> None:
-        """Make the undo revert the schema changes in a trace, before and after it writes the records."""
+    async def plan_schema_undo(self, trace: SchemaTrace, dropped_clusters: Set[int]) -> ViolationFinder:
+        """Make the undo revert the schema changes in a trace, before and after it writes the records.
+
+        `dropped_clusters` are the record clusters that they dropped. Pass the archived later writes to the result.
+        """
         await self._live.refresh_schema()
         self._schema_undo = SchemaUndo(trace, self._live, self._attempt, self.rules.conflict_action)
+        self._dropped_clusters = dropped_clusters
+        self._violation_finder = ViolationFinder(self._live, self._sheet, self._schema_undo, self._attempt)
+        return self._violation_finder
 
     def get_write_schema(self) -> CompiledSchema:
         """Return the schema against which the records are checked. It has all classes that they need."""
@@ -264,6 +279,7 @@ class PartRecovery:
             self._dangling_links += await self._count_dangling_links(changes)
         if self._request.dry_run:
             await self._report_changes()
+            await self._find_violations()
         self._refuse_conflicts()
         if self._schema_undo is not None:
             self._schema_undo.check_level()
@@ -275,6 +291,7 @@ class PartRecovery:
                 await self._write_changes()
                 if self._schema_undo is not None:
                     await self._schema_undo.restore_schema()
+                await self._find_violations()
             except QuiesceError:
                 written = self._describe_written()
                 with wrap_errors_after_change(written, has_changed=bool(written)):
@@ -297,7 +314,8 @@ class PartRecovery:
         """Build a draft that the nodes will accept, and decide whether it can be written atomically.
 
         Each round drafts all changes and checks them. Changes that the nodes would reject (obstacles) are excluded
-        from all later rounds, and so are schema changes that would lose records. So the loop terminates.
+        from all later rounds. In an undo, so are the changes that belong to a conflict, and the schema changes that
+        would lose records or fail. Each round but the last excludes something, so the loop terminates.
         """
         self.check_records_open(find_security_classes(self._old))
         self.check_records_open(self._live.schema.security)
@@ -307,6 +325,8 @@ class PartRecovery:
                 self.rules.clusters_to_drop.clear()
                 self.rules.clusters_to_drop.update(schema_undo.clusters_to_drop)
             await self._writer.draft_changes()
+            if schema_undo is not None and self._exclude_kept_schema(schema_undo):
+                continue
             # Recreate dropped classes, unless the drop counts as later work: in an undo, or once writing has begun.
             if not (self.rules.is_undo or self._writer.has_begun):
                 self._schema_changes = self._plan_missing_schema()
@@ -320,13 +340,58 @@ class PartRecovery:
             if not (self._is_atomic or checker.obstacles):
                 checker.check_vertices_without_edges()
                 checker.order_key_handovers()
+                # A record may be the copy of one that comes back, and a conflict can still arise between the steps.
+                if self._sheet.count_changes(written=False)[RECORD_ACTION_PUT_BACK]:
+                    self._sheet.postpone_deletions()
             if schema_undo is not None and schema_undo.lift_indexes(checker.violated_indexes):
                 continue
             if checker.obstacles:
                 self.rules.obstacles.update(checker.obstacles)
-            elif schema_undo is None or schema_undo.check_record_counts(self._sheet.count_added_records()):
+            elif await self._exclude_copies(schema_undo):
+                continue
+            elif schema_undo is None or await self._check_final_schema(schema_undo):
                 break
         self._check_draft_open()
+
+    def _exclude_kept_schema(self, schema_undo: SchemaUndo) -> bool:
+        """Extend the schema's conflicts to the parts and records of what stays. Return whether that excluded more."""
+        kept_schema = KeptSchema(schema_undo.planner, self._live.schema, self._dropped_clusters)
+        has_new_conflicts = schema_undo.add_conflicts(kept_schema.list_parts_of_classes())
+        obstacle_count = len(self.rules.obstacles)
+        self.rules.obstacles.update(kept_schema.find_obstacles(self._sheet))
+        return has_new_conflicts or len(self.rules.obstacles) > obstacle_count
+
+    async def _exclude_copies(self, schema_undo: SchemaUndo | None) -> bool:
+        """Keep the copies of the old data that an undo skips. Return whether the draft would remove any."""
+        if not self.rules.is_undo:
+            return False
+        finder = CopyFinder(self._live, self._sheet, self.rules, self._old, self._attempt)
+        await finder.check_draft()
+        self.rules.obstacles.update(finder.obstacles)
+        if schema_undo is not None:
+            schema_undo.add_conflicts(finder.list_classes_with_copies())
+        return bool(finder.obstacles)
+
+    async def _check_final_schema(self, schema_undo: SchemaUndo) -> bool:
+        """Check the restored schema against the records as they will be. Return False if that found conflicts."""
+        if not schema_undo.check_record_counts(self._sheet.count_added_records()):
+            return False
+        checker = IndexChecker(self._live, self._sheet, self.rules, schema_undo, self._attempt)
+        return not schema_undo.add_conflicts(await checker.find_conflicts())
+
+    async def _find_violations(self) -> None:
+        """Count and list the records that violate the restored schema. A dry run also reports each of them."""
+        if self._violation_finder is None:
+            return
+        limit = self._request.change_limit
+        async with contextlib.aclosing(self._violation_finder.find_violations()) as batches:
+            async for violations in batches:
+                if self._request.dry_run:
+                    reported = violations[: max(limit - self._violation_count, 0)] if limit else violations
+                    for batch in batch_items(reported, max_count=_CHANGES_PER_MESSAGE):
+                        self._attempt.report_changes(PartChanges(violations=batch))
+                self._violation_count += len(violations)
+                self._listed_violations += violations[: RECOVERY_LISTED_SKIPS - len(self._listed_violations)]
 
     def check_records_open(self, security: SecurityClasses) -> None:
         """Raise SecurityClassClosed if a task is in one of these classes, and they are closed to the user."""
@@ -516,6 +581,8 @@ class PartRecovery:
                 self._describe_record(note.rid, note.action, note.detail)
                 for note in islice(skipped_notes, RECOVERY_LISTED_SKIPS)
             ],
+            violations=self._violation_count,
+            listed_violations=self._listed_violations,
             dangling_links=self._dangling_links,
             created_classes=class_names[:_MAX_REPORTED_CLASSES],
             created_class_count=len(class_names),

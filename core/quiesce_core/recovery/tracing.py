@@ -22,14 +22,13 @@ instead, so that a later edge does not conflict with the undo: see `_LinkTrace`,
 """
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
 import msgspec
 
 from quiesce.records import RID, RawRecord
 from quiesce.v1.changes_pb2 import ClusterChange, FieldLinks
-from quiesce_core.recovery.conflicts.same_values import SameValueStatements
 from quiesce_core.recovery.fields import StoredField, list_different_fields, read_fields, replace_fields
 from quiesce_core.recovery.planning import EXISTENCE, LinkTask, RecordTask, Reversal
 from quiesce_core.recovery.undo_ids import is_recovery, is_undo
@@ -384,13 +383,14 @@ class RecordTrace(msgspec.Struct, array_like=True, gc=False):
             if trace.pending is not None:
                 yield from ((name, writer) for writer in trace.pending.same_value_writers)
 
-    def build_record_task(self, same_values: SameValueStatements) -> RecordTask | None:
+    def build_record_task(self, may_have_assigned: Callable[[int, str], bool]) -> RecordTask | None:
         """Turn this record's traced history into an undo task: its old state, and the later writes that conflict.
 
         For example, the statement to undo changed `price` from 1 to 2, and statement S then set it to 3. The task
         contains the record with price 1 (the `original`), and notes that S (the `writer`) assigned 3 (the
         `writer_value`). A writer of 0 means that there was no later write. The record's existence is traced like a
         field, with the value None while the record is missing. Edge lists get separate tasks.
+        `may_have_assigned` says whether a statement that wrote the record unchanged may have assigned a field.
 
         Returns None if the statements never wrote the record, or if it is missing and should stay missing. A task
         is returned even if it has nothing to revert, because a vertex's old edge lists determine the list names and
@@ -422,9 +422,7 @@ class RecordTrace(msgspec.Struct, array_like=True, gc=False):
             puts_back=is_missing and not is_deleted_by_others,
             record_writer=self.last_writer if is_deleted_by_others else existence_writer,
             same_value_writers={
-                name: writer
-                for name, writer in self.list_same_value_writers()
-                if same_values.may_have_assigned(writer, name)
+                name: writer for name, writer in self.list_same_value_writers() if may_have_assigned(writer, name)
             },
         )
         return RecordTask(old_record, selected=True, reversal=reversal)

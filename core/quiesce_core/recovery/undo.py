@@ -37,6 +37,7 @@ from quiesce.v1.recovery_job_pb2 import (
 )
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.conflicts.same_values import SameValueStatements
+from quiesce_core.recovery.conflicts.violations import ViolationFinder
 from quiesce_core.recovery.part import PartRecovery
 from quiesce_core.recovery.planning import Obstacle, PlanNote, PlanRules, RecordTask, Stage
 from quiesce_core.recovery.schema.marker import UndoRun
@@ -101,7 +102,8 @@ async def undo_statement(
         await tracer.trace_records(old_database, sheet, recovery.rules.graph)
         if tracer.schema_trace is not None:
             run.check_takes_over(live_schema.definition, tracer.related_ids)
-            await recovery.plan_schema_undo(tracer.schema_trace)
+            violation_finder = await recovery.plan_schema_undo(tracer.schema_trace, tracer.dropped_clusters)
+            await tracer.list_later_writes(violation_finder)
 
         # Tracing also found the dropped record clusters. If one stays missing, its records cannot be put back.
         missing_cluster_messages = {
@@ -255,6 +257,21 @@ class _StatementTracer:
 
     def _scan_since_selected(self) -> Iterator[Change]:
         return _scan_ranges([*self._selected_ranges, *self._later_ranges], self._database_id)
+
+    async def list_later_writes(self, finder: ViolationFinder) -> None:
+        """Pass the archived writes of other statements to `finder`, and tell it where the change log must continue."""
+        if not finder.clusters:
+            return
+        resolved = self._undo.resolved
+        if resolved.HasField("unarchived_range"):
+            finder.archived_index = resolved.unarchived_range.after.index
+        elif end := await asyncio.to_thread(self._later_ranges[-1].archive.read_end):
+            # If the archive ends inside a log entry, the change log must repeat that entry.
+            is_entry_complete = end.position == ChangePosition(end.position.log_index)
+            finder.archived_index = end.position.log_index if is_entry_complete else end.position.log_index - 1
+        changes = (change for change in self._scan_since_selected() if change.statement_id not in self.related_ids)
+        async for batch in iterate_in_thread(batch_items(changes, Change.ByteSize, max_count=_TRACED_CHANGES)):
+            finder.add_writes(batch)
 
     async def _load_old_records(self, source: SnapshotDatabase, sheet: Worksheet) -> None:
         """Start a trace for each record that exists at the recovery point."""
@@ -416,7 +433,7 @@ def _add_tasks_from_traces(
         sheet.add_link_tasks(link for rid, trace in traces for link in trace.build_link_tasks(rid))
         tasks = []
         for rid, trace in traces:
-            if (task := trace.build_record_task(same_values)) is None:
+            if (task := trace.build_record_task(same_values.may_have_assigned)) is None:
                 continue
             if rid.cluster in drops:
                 rules.obstacles[rid, RECORD_ACTION_PUT_BACK] = Obstacle(drops[rid.cluster], is_later_work=True)

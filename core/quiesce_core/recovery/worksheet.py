@@ -25,7 +25,7 @@ from quiesce.errors import RecoveryInterrupted, RecoveryTooLarge
 from quiesce.limits import RECOVERY_STEP_BYTES, RECOVERY_STEP_RECORDS
 from quiesce.records import RID, RawRecord
 from quiesce.text import format_size
-from quiesce.v1.recovery_job_pb2 import RECORD_ACTION_RELINK, RecordAction
+from quiesce.v1.recovery_job_pb2 import RECORD_ACTION_DELETE, RECORD_ACTION_RELINK, RecordAction
 from quiesce_core.recovery.planning import (
     LaterWrites,
     LinkTask,
@@ -74,6 +74,8 @@ CREATE TABLE notes (id, action, detail, is_later_work, is_draft, PRIMARY KEY (ac
 -- The unique index keys that changed records claim or release.
 CREATE TABLE unique_keys (key, is_claimed, id, index_name, PRIMARY KEY (key, is_claimed, id)) WITHOUT ROWID;
 CREATE INDEX released_keys ON unique_keys (id) WHERE NOT is_claimed;
+-- For an undo: the records that may violate the constraints which it restores.
+CREATE TABLE to_validate (id BLOB PRIMARY KEY) WITHOUT ROWID;
 -- For a whole database: the owners of the keys of one DICTIONARY index. `id` is NULL for a key without an owner.
 CREATE TABLE key_owners (key BLOB PRIMARY KEY, id) WITHOUT ROWID;
 """
@@ -177,6 +179,16 @@ class Worksheet:
         row = self._execute("SELECT * FROM later_writes WHERE id = ?", (_pack_id(rid),)).fetchone()
         return LaterWrites() if row is None else LaterWrites(row[1], bool(row[2]), bool(row[3]))
 
+    # --- the records to check against the restored constraints
+
+    def add_records_to_validate(self, ids: Iterable[RID]) -> None:
+        """Add records. Each is stored only once."""
+        self._write_rows("INSERT OR IGNORE INTO to_validate VALUES {}", [(_pack_id(rid),) for rid in ids])
+
+    def read_records_to_validate(self) -> Iterator[RID]:
+        """Yield the added records in id order."""
+        return (_unpack_id(key) for (key,) in self._execute("SELECT id FROM to_validate ORDER BY id"))
+
     # --- tasks
 
     def add_record_tasks(self, records: Iterable[tuple[RecordTask, int, Stage]]) -> None:
@@ -265,6 +277,15 @@ class Worksheet:
             ((turn, _pack_id(rid)) for turn, group in enumerate(groups, 1) for rid in group),
         )
 
+    def postpone_deletions(self) -> None:
+        """Schedule the deletions that `set_write_order` did not schedule after all other records of their stage."""
+        last_turn = self._count("SELECT coalesce(max(turn), 0) FROM needed")
+        self._execute(
+            "UPDATE needed SET turn = ?1 + (SELECT rowid FROM changes WHERE changes.id = needed.id)"
+            " WHERE NOT turn AND stage = ?2 AND id IN (SELECT id FROM changes WHERE action = ?3)",
+            (last_turn, int(Stage.RECORDS), RECORD_ACTION_DELETE),
+        )
+
     def has_write_order(self) -> bool:
         """Return whether `set_write_order` has scheduled any record that still needs a write."""
         return bool(self._count("SELECT EXISTS (SELECT 1 FROM needed WHERE turn)"))
@@ -321,7 +342,7 @@ class Worksheet:
     def clear_draft(self) -> None:
         """Discard the draft's changes, unique keys and notes."""
         self._execute("DELETE FROM changes")
-        self._execute("DELETE FROM unique_keys")
+        self.clear_unique_keys()
         self._execute("DELETE FROM notes WHERE is_draft")
 
     def keep_draft_notes(self) -> None:
@@ -381,6 +402,10 @@ class Worksheet:
         """Store the unique keys that a record claims or, if `claimed` is false, releases."""
         rows = ((key, claimed, _pack_id(rid), index_name) for key in keys)
         self._execute_many("INSERT INTO unique_keys VALUES (?, ?, ?, ?)", rows)
+
+    def clear_unique_keys(self) -> None:
+        """Forget all claimed and released keys."""
+        self._execute("DELETE FROM unique_keys")
 
     def read_key_rivals(self) -> Iterator[tuple[str, RID, RID]]:
         """Yield `(index name, record, rival)` for duplicate claims. The rival is the claimant with the highest id."""

@@ -15,6 +15,7 @@ from quiesce.errors import (
     NotAllowed,
     UndoConflict,
     UndoInSelection,
+    UndoSchemaConflict,
     UnknownStatement,
 )
 from quiesce_core.base import failpoints
@@ -66,6 +67,35 @@ def test_history_and_undo_succeed_under_concurrent_writes(production: Production
         site.back_up()
         site.run("recover", "--at", "end", "--database", DATABASE, "--as", "copy", "--yes")
         assert contents(client, "copy") == contents(client, DATABASE)
+
+
+@pytest.mark.long
+def test_command_lists_conflicts_and_violations(production):
+    def run_sql(*statements):
+        production.run("console", "--database", DATABASE, "--yes", "-c", "; ".join(statements))
+
+    turn_on_in_production(production)
+    notes = ["CREATE CLASS Note", "INSERT INTO Note SET n = 1"]
+    run_sql(*notes, "CREATE CLASS Item", "CREATE PROPERTY Item.name STRING (MANDATORY)")
+    run_sql("CREATE PROPERTY Item.n INTEGER", "CREATE INDEX Item.n UNIQUE", "INSERT INTO Item SET n = 7, name = 'tea'")
+    production.run("restore-points", "create", "start")
+    run_sql("DROP CLASS Note", *notes, "DROP INDEX Item.n", "CREATE INDEX Item.n NOTUNIQUE", "DROP PROPERTY Item.name")
+    production.run("restore-points", "create", "end")
+    run_sql("INSERT INTO Note SET n = 2", "INSERT INTO Item SET n = 7")
+
+    undo = ("undo", "--since", "start", "--until", "end", "--database", DATABASE)
+    failure = production.try_run(*undo, "--dry-run")
+    refused(failure, UndoSchemaConflict, "--on-conflict skip")
+    assert "have the same key in the unique index `Item.n`" in failure.output
+
+    lines = production.run(*undo, "--on-conflict", "skip", "--dry-run", "--output", "json").splitlines()
+    assert sum("lacks the mandatory property Item.name" in json.dumps(json.loads(line)) for line in lines) == 2
+    result = production.run(*undo, "--on-conflict", "skip", "--yes")
+    print(failure.output, failure.error, lines, result)
+    assert "class Note stays as it is" in result
+    assert "Item  it lacks the mandatory property Item.name" in result
+    with production.connect_application() as client:
+        assert [row["n"] for row in client.database(DATABASE).query("SELECT FROM Note")] == [1, 2]
 
 
 def check_wrong_update(site: Production, client: Client) -> None:

@@ -860,6 +860,13 @@ self.store.commit(self.pending.drain_to_batch(), state)
         where="quiesce_core.recovery.planning:_WritePlanner._revert_fields",
         changes={"list_different_fields(current, reversal.latest, names)": "[]"},
     ),
+    Mutant(
+        "skip-deletes-the-last-copy",
+        breaks="an undo deletes the copy of a moved record, although it skips the original",
+        kill="pytest tests/integration/core/recovery/test_undo_plan.py -k moved_record",
+        where="quiesce_core.recovery.conflicts.copies:CopyFinder.check_draft",
+        changes={"self._keep_copies_of_records()": "pass"},
+    ),
     # P21: A standby is exact.
     Mutant(
         "standby-trusts-the-archive",

@@ -25,6 +25,7 @@ from quiesce.v1.recovery_job_pb2 import (
     PlannedSchemaChange,
     RecoverRequest,
     RecoveryReport,
+    SchemaViolation,
 )
 from quiesce_cli.terminal.console.database_check import check_database
 from quiesce_core.recovery import checks, worksheet, writer
@@ -44,6 +45,7 @@ from tests.support.nodes.restored import back_up
 class RecordingAttempt(RecoveryAttempt):
     changes: list[PlannedRecord] = field(default_factory=list)
     schema_changes: list[PlannedSchemaChange] = field(default_factory=list)
+    violations: list[SchemaViolation] = field(default_factory=list)
 
     def report_progress(self, step: str, done: int = 0, total: int = 0) -> None:
         pass
@@ -51,6 +53,7 @@ class RecordingAttempt(RecoveryAttempt):
     def report_changes(self, changes: PartChanges) -> None:
         self.changes += changes.records
         self.schema_changes += changes.schema_changes
+        self.violations += changes.violations
 
     async def check_ownership(self) -> None:
         pass
@@ -135,6 +138,7 @@ class BackedUpDatabase(SqlDatabase):
             closes_security=self.closes_security,
             changes=[],
             schema_changes=[],
+            violations=[],
         )
         self.changes = attempt.changes
         self.cluster.calls.clear()

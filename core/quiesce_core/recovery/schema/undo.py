@@ -72,7 +72,7 @@ class SchemaUndo:
     def __init__(
         self, trace: SchemaTrace, live: LiveDatabase, attempt: RecoveryAttempt, conflict_action: RecordAction.ValueType
     ) -> None:
-        self._planner = SchemaPlanner(trace)
+        self.planner = SchemaPlanner(trace)
         self._live = live
         self._attempt = attempt
         self._conflict_action = conflict_action
@@ -87,7 +87,7 @@ class SchemaUndo:
 
     def _make_plan(self, record_counts: Mapping[int, int] | None) -> None:
         live = self._live.schema
-        self._plan = self._planner.plan(live, record_counts)
+        self._plan = self.planner.plan(live, record_counts)
         # If the nodes would reject the final definition, fail now instead of after the records.
         self.final_schema = self._preview(self._plan.final)
         self._indexes = IndexTransition(live, Schema(self._plan.final))
@@ -115,7 +115,7 @@ class SchemaUndo:
         for owner in definition.classes:
             for declared in owner.properties:
                 key = ItemKey(ItemKind.PROPERTY, declared.name, to_lower_case(owner.name))
-                if key in self._planner.tasks and key not in self._planner.conflicts:
+                if key in self.planner.tasks and key not in self.planner.conflicts:
                     declared.CopyFrom(PropertyDefinition(name=declared.name, type="ANY"))
         return CompiledSchema(definition)
 
@@ -136,21 +136,32 @@ class SchemaUndo:
 
         `added_records` is the net number of records that the draft adds to each record cluster.
         """
-        conflict_count = len(self._planner.conflicts)
+        conflict_count = len(self.planner.conflicts)
         record_counts = count_cluster_records(self._live.schema)
         for cluster, added_count in added_records.items():
             record_counts[cluster] = record_counts.get(cluster, 0) + added_count
         self._make_plan(record_counts)
-        return len(self._planner.conflicts) == conflict_count
+        return len(self.planner.conflicts) == conflict_count
 
     def check_level(self) -> None:
         """Raise LevelTooLow if the undo has to rename an index or close a class, and the nodes cannot do that yet."""
         if self._indexes.list_replaced(self._indexes.returning) or self._list_clusters_without_index():
             self._live.undo.check_can_close()
 
+    def add_conflicts(self, conflicts: Iterable[ItemConflict]) -> bool:
+        """Leave these items as they are. If any conflict is new, plan again and return True."""
+        conflict_count = len(self.planner.conflicts)
+        for conflict in list(conflicts):
+            if conflict.key in self.planner.tasks:
+                self.planner.add_conflict(conflict)
+        if len(self.planner.conflicts) == conflict_count:
+            return False
+        self._make_plan(record_counts=None)
+        return True
+
     def refuse_conflicts(self) -> None:
         """Raise UndoSchemaConflict if there is a conflict, unless conflicts are skipped."""
-        conflicts = list(self._planner.conflicts.values())
+        conflicts = list(self.planner.conflicts.values())
         if conflicts and self._conflict_action == RECORD_ACTION_CONFLICT:
             first = conflicts[0]
             raise first.error_class(change=self._describe_task(first.key), detail=first.detail, count=len(conflicts))
@@ -220,7 +231,7 @@ class SchemaUndo:
         await self._change_classes(self._plan_restoring_step)
         for name in self._indexes.list_unbuilt_names():
             key = ItemKey(ItemKind.INDEX, name)
-            if key in self._planner.tasks and key not in self._planner.conflicts:
+            if key in self.planner.tasks and key not in self.planner.conflicts:
                 await self._restore_index(name, self._plan_restoring_step)
         self.refuse_conflicts()
         await self._reach_step(lambda: self._plan_restoring_step()._replace(is_last=True))
@@ -235,25 +246,27 @@ class SchemaUndo:
             cluster_ids = self.final_schema.list_cluster_ids(self.final_schema.indexes[name].class_name)
             closed_clusters |= self._get_closed_clusters().intersection(cluster_ids)
         # The marker must outlast an index build and a conflict, because both can leave the undo unfinished.
-        return _Step(definition, closed_clusters, is_last=not (unbuilt_names or self._planner.conflicts))
+        return _Step(definition, closed_clusters, is_last=not (unbuilt_names or self.planner.conflicts))
 
     async def _change_classes(self, plan_step: _StepPlanner) -> None:
         """Reach a definition without index builds. A class whose records do not fit into its indexes is a conflict."""
         try:
             await self._reach_step(lambda: plan_step(""))
         except (DuplicateKey, InvalidDocument) as error:
+            # The record that is in the way may have arrived after the record counts were read.
+            await self._live.refresh_schema()
             detail = _explain_index_failure(error.reason, error.fields)
-            for key in _list_classes_entering_indexes(self._live.schema, Schema(plan_step("").definition)):
-                self._planner.add_conflict(ItemConflict(key, detail))
+            for key in list_classes_entering_indexes(self._live.schema, Schema(plan_step("").definition)):
+                self.planner.add_conflict(ItemConflict(key, detail))
             await self._reach_step(lambda: plan_step(""))
 
     async def _restore_index(self, name: str, plan_step: _StepPlanner) -> None:
         """Build an index, and put it in the place of those that it replaces. If that fails, the index is a conflict."""
         build_name = self._indexes.choose_build_name(name)
         if build_name != name:
-            add_drop_task(self._planner.tasks, ItemKey(ItemKind.INDEX, build_name))
+            add_drop_task(self.planner.tasks, ItemKey(ItemKind.INDEX, build_name))
         if problem := await self._build_index(name, build_name, plan_step):
-            self._planner.add_conflict(ItemConflict(ItemKey(ItemKind.INDEX, name), problem))
+            self.planner.add_conflict(ItemConflict(ItemKey(ItemKind.INDEX, name), problem))
         await self._reach_step(lambda: plan_step(""))
 
     async def _build_index(self, name: str, build_name: str, plan_step: _StepPlanner) -> str:
@@ -291,7 +304,7 @@ class SchemaUndo:
                 return
             self._attempt.report_progress("schema")
             await self._attempt.check_ownership()
-            self._planner.expect_definition(step.definition)
+            self.planner.expect_definition(step.definition)
             hit_failpoint("recovery.undo.schema.before")
             with contextlib.suppress(DefinitionOutdated):
                 # A step whose response was lost cannot do harm later, because it expects today's definition.
@@ -326,7 +339,7 @@ class SchemaUndo:
 
     def list_changes(self) -> list[PlannedSchemaChange]:
         """Return what the undo does to the schema, starting with the conflicts."""
-        conflicts = self._planner.conflicts
+        conflicts = self.planner.conflicts
         changes = [
             PlannedSchemaChange(
                 description=self._describe_task(key), action=self._conflict_action, detail=conflict.detail
@@ -339,7 +352,7 @@ class SchemaUndo:
         return changes
 
     def _describe_task(self, key: ItemKey) -> str:
-        return self._descriptions.get(key) or f"revert {self._planner.describe_item(key)}"
+        return self._descriptions.get(key) or f"revert {self.planner.describe_item(key)}"
 
     def list_remaining_changes(self) -> list[str]:
         """Describe the schema changes that were still missing when the definition was last read."""
@@ -350,7 +363,7 @@ class SchemaUndo:
         live = self._live.schema
         live_items = split_definition(live.definition)
         descriptions = {}
-        for key, task in self._planner.tasks.items():
+        for key, task in self.planner.tasks.items():
             current = live_items.get(key)
             is_live_index = key.kind is ItemKind.INDEX and current is not None
             is_unbuilt = is_live_index and live.indexes[str(key.name)].HasField("build")
@@ -362,7 +375,7 @@ class SchemaUndo:
                 verb = "restore"
             else:
                 verb = "revert"
-            descriptions[key] = f"{verb} {self._planner.describe_item(key)}"
+            descriptions[key] = f"{verb} {self.planner.describe_item(key)}"
 
         for definition in self._plan.final.classes:
             if _has_other_order(definition.name, live, definition.properties):
@@ -389,7 +402,7 @@ def _list_returning_clusters(live: Schema, final: Schema, relaxed: Schema) -> se
     return clusters
 
 
-def _list_classes_entering_indexes(live: Schema, target: Schema) -> Iterator[ItemKey]:
+def list_classes_entering_indexes(live: Schema, target: Schema) -> Iterator[ItemKey]:
     """Yield the indexed classes with records that gain a superclass or a record cluster in a step to `target`."""
     indexed_names = {name for index in target.indexes.values() for name in target.get_subclass_names(index.class_name)}
     for name in sorted(indexed_names):

@@ -168,13 +168,13 @@ def test_lost_response_of_a_step_does_not_stop_the_undo(site: ArchivedSite) -> N
 
 
 @pytest.mark.parametrize("extra_people", [0, pytest.param(INDEX_BUILD_BATCH_RECORDS, marks=pytest.mark.extended)])
-def test_index_that_later_work_prevents_is_reported_and_built_by_the_next_run(
+def test_index_that_a_write_after_the_plan_prevents_is_reported_and_built_by_the_next_run(
     site: ArchivedSite, extra_people: int
 ) -> None:
     site.write([create({"name": str(number)}, class_name="Person") for number in range(extra_people + 1)])
     name = mark(site)
     run_as(site, "migrator", "DROP INDEX Person.name", f"UPDATE {CY} SET age = 0")
-    run_as(site, "app", f"UPDATE {BOB} SET name = 'Ada'")
+    before_schema_step(site, 1, lambda: run_as(site, "app", f"UPDATE {BOB} SET name = 'Ada'"))
     with pytest.raises(
         FailedAfterChange, match=r"still has to restore index Person\.name.*have the same key"
     ) as failure:
@@ -228,10 +228,12 @@ def test_class_that_cannot_return_to_its_superclass_does_not_leave_the_schema_re
     name = mark(site)
     marked = read_state(site)
     run_as(site, "migrator", "ALTER CLASS Book SUPERCLASS -Item", "DROP INDEX Person.name")
-    run_as(site, "app", "INSERT INTO Book SET code = 1")
+    before_schema_step(site, 1, lambda: run_as(site, "app", "INSERT INTO Book SET code = 1"))
     with pytest.raises(FailedAfterChange, match=r"cannot revert class Book, because .* have the same key"):
         undo_migration(site, name)
     assert "Person.name" in site.schema.indexes
+    with pytest.raises(UndoSchemaConflict, match=r"cannot revert class Book, because .* have the same key"):
+        undo_migration(site, name, dry_run=True)
     assert undo_migration(site, name, "skip").part.skipped_schema_changes == 1
 
     run_as(site, "app", "DELETE FROM Book")
@@ -480,7 +482,7 @@ def test_index_that_cannot_return_names_the_record(site: ArchivedSite) -> None:
     site.sql("CREATE CLASS Note", "CREATE PROPERTY Note.n INTEGER", "CREATE INDEX Note.n NOTUNIQUE")
     name = mark(site)
     run_as(site, "migrator", "DROP PROPERTY Note.n FORCE")
-    run_as(site, "app", "INSERT INTO Note SET n = 'many'")
+    before_schema_step(site, 1, lambda: run_as(site, "app", "INSERT INTO Note SET n = 'many'"))
     with pytest.raises(FailedAfterChange, match=r"the values of .*#8:0.* are not valid keys"):
         undo_migration(site, name)
 

@@ -20,7 +20,14 @@ from quiesce.rpc.conversion import stream_protos
 from quiesce.text import clock_ms, format_amount, format_exact_time, format_time
 from quiesce.v1.jobs_pb2 import JOB_STATE_RUNNING, Job, JobProgress
 from quiesce.v1.recoveries_pb2 import UploadResponse
-from quiesce.v1.recovery_job_pb2 import PartChanges, PlannedRecord, PlannedSchemaChange, RecoverRequest, RecoveryReport
+from quiesce.v1.recovery_job_pb2 import (
+    PartChanges,
+    PlannedRecord,
+    PlannedSchemaChange,
+    RecoverRequest,
+    RecoveryReport,
+    SchemaViolation,
+)
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_cli.json_forms import format_enum, to_json_form
 from quiesce_cli.option_names import translate_arguments
@@ -39,6 +46,7 @@ from quiesce_cli.terminal.part_recovery import (
     format_planned_schema_change,
     format_selection,
     format_source,
+    format_violation,
     parse_part_options,
 )
 from quiesce_cli.terminal.repository_options import coordinator_repository_option
@@ -243,6 +251,9 @@ class _ChangePreview:
         for change in changes.schema_changes:
             self.has_shown_any = True
             self._show("schema_change", change, format_planned_schema_change(change))
+        for violation in changes.violations:
+            self.has_shown_any = True
+            self._show("violation", violation, format_violation(violation))
         for record in changes.records:
             self.has_shown_any = True
             self._record_count += 1
@@ -251,7 +262,7 @@ class _ChangePreview:
             elif self._record_count == self._limit + 1 and not self._output.structured:
                 self._output.print_message("There are more changes. Use `--dry-run` to see all of them.")
 
-    def _show(self, kind: str, change: PlannedRecord | PlannedSchemaChange, text: str) -> None:
+    def _show(self, kind: str, change: PlannedRecord | PlannedSchemaChange | SchemaViolation, text: str) -> None:
         if not self._limit:
             self._output.print_item(kind, to_json_form(change), text)
         elif not self._output.structured:
