@@ -59,6 +59,7 @@ def test_recover(tmp_path: Path) -> None:
         reader.run('quiesce console --database shop --before STATEMENT -c "SELECT name, price FROM Item"', "|0|Tea|4|")
         run_sql(reader, "CONNECT shop; DELETE VERTEX #7:0; DROP CLASS Item")
         follow_up_to("--before DROP_STATEMENT")
+        reader.run("quiesce recover latest --database shop --class Item --yes", "quiesce: LatestLosesWrites: [...]")
         reader.direct("let", r"DROP_STATEMENT --before (\w+)")
 
 
