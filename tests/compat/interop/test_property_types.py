@@ -17,12 +17,14 @@ ACCEPTED = [
 REFUSED = [
     ("19.99", "INTEGER"), ("3000000000", "INTEGER"), ("300", "BYTE"), ("0.123456789012", "FLOAT"), ("7", "STRING"),
     ("'7'", "INTEGER"), ("1", "BOOLEAN"), ("7", "DATETIME"), (DAY, "LONG"), ("'2020-01-02'", "DATE"),
-    ("date('2020-01-02 05:00:00')", "DATE"), ("'a'", "LINK"), ("[7]", "INTEGER"), ("'a,b'", "EMBEDDEDLIST"),
+    ("date('2020-01-02 05:00:00')", "DATE"), ("'a'", "LINK"), ("[7]", "INTEGER"),
     ("[1, 1]", "EMBEDDEDSET"), ("{'a': 1}", "EMBEDDEDLIST"),
 ]  # fmt: skip
 # OrientDB compares types, and Quiesce compares values.
-ONLY_QUIESCE_ACCEPTS = [("7L", "INTEGER"), ("20.0", "INTEGER"), (DAY, "DATE")]
-ONLY_ORIENTDB_ACCEPTS = [("16777217", "FLOAT"), ("true", "INTEGER"), ("[1.5]", "EMBEDDEDLIST INTEGER")]
+ONLY_QUIESCE_ACCEPTS = [("7L", "INTEGER"), ("20.0", "INTEGER"), (DAY, "DATE"), ("#5:0", "LINK V")]
+ONLY_ORIENTDB_ACCEPTS = [
+    ("16777217", "FLOAT"), ("true", "INTEGER"), ("'a,b'", "EMBEDDEDLIST"), ("[1.5]", "EMBEDDEDLIST INTEGER"),
+]  # fmt: skip
 
 
 def is_accepted(run: Callable[[str], object], statement: str) -> bool:
@@ -44,6 +46,8 @@ def test_new_properties_over_stored_values(engine: OrientDbEngine) -> None:
             run(f"INSERT INTO Book SET f{number} = {value}")
             if is_accepted(run, f"CREATE PROPERTY Item.f{number} {declaration}"):
                 accepted.append((value, declaration))
+            # OrientDB cannot convert a record that violates an earlier property.
+            run("DELETE FROM Book")
         return accepted
 
     with engine.database("types", storage="MEMORY") as name:
