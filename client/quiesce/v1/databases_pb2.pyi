@@ -1107,7 +1107,7 @@ Global___AlterClass: _TypeAlias = AlterClass  # noqa: Y015
 @_typing.final
 class AlterProperty(_message.Message):
     """Replaces the definition of a property, except for its name. If the property is indexed, `type` and `collate` cannot
-    be changed, because the keys depend on them. Existing records are not checked.
+    be changed, because the keys depend on them. Unlike SQL, `AlterSchema` checks no stored values.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

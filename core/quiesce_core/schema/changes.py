@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from operator import attrgetter
 
+from quiesce.constraints import PROPERTY_TYPES
 from quiesce.errors import DefinitionTooLarge, InvalidDatabaseName, InvalidSchemaChange, UnknownClass
 from quiesce.indexing import fill_index_field_defaults, is_updated_by_writes
 from quiesce.limits import DEFINITION_BYTES
@@ -35,7 +36,7 @@ from quiesce.v1.databases_pb2 import (
     SchemaChange,
 )
 from quiesce_core.schema.compiled_schema import CompiledSchema
-from quiesce_core.schema.constraints import PROPERTY_TYPES, find_bound_problem
+from quiesce_core.schema.constraints import find_bound_problem
 from quiesce_core.schema.inheritance import find_super_class_problem
 from quiesce_core.schema.parts import ClassPart, ClusterPart, IndexPart, Part, append_parts
 from quiesce_core.schema.write_budget import WriteBudget

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, override
 
 from quiesce.caching import cached_attribute
+from quiesce.constraints import Constraint
 from quiesce.errors import EngineCluster
 from quiesce.indexing import IndexPlan, check_usable, plan_index
 from quiesce.records.schema import Schema, group_subclasses
@@ -17,12 +18,7 @@ from quiesce.records.types import EDGE_FIELD_PREFIXES, ENGINE_CLUSTERS
 from quiesce.unicode import to_lower_case
 from quiesce.v1.databases_pb2 import ClassDefinition, Database, DatabaseState, IndexDefinition, VersionFloor
 from quiesce_core.schema.bodies import FieldReader, make_field_reader
-from quiesce_core.schema.constraints import (
-    Constraint,
-    UnsupportedPattern,
-    compile_constraints,
-    list_unsupported_patterns,
-)
+from quiesce_core.schema.constraints import UnsupportedPattern, compile_constraints, list_unsupported_patterns
 from quiesce_core.schema.inheritance import collect_ancestors
 from quiesce_core.schema.parts import ClassPart, DefinitionParts, IndexPart
 from quiesce_core.schema.security import NOTHING_CLOSED, SECURITY_BASE_CLASSES, SecurityClasses, find_security_classes

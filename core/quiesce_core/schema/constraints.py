@@ -6,15 +6,13 @@ from typing import Any
 
 from msgspec import Raw
 
-from quiesce.constraints import PROPERTY_TYPES, Constraint, build_constraint, check_value, parse_bound
+from quiesce.constraints import Constraint, build_constraint, check_value, parse_bound
 from quiesce.date_keys import ZoneOffsets
 from quiesce.errors import ConstraintViolated
 from quiesce.unicode import to_upper_case
 from quiesce.v1.databases_pb2 import ClassDefinition, PropertyDefinition
 from quiesce_core.schema.bodies import decode_fully, decode_outline
 from quiesce_core.schema.patterns import compile_pattern
-
-__all__ = ["PROPERTY_TYPES", "Constraint"]
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,12 +15,12 @@ from typing import Any
 
 from msgspec import Raw
 
+from quiesce.constraints import Constraint
 from quiesce.errors import BatchTooLarge, InvalidDocument
 from quiesce.indexing import MAX_ENTRIES, IndexPlan, InvalidKeyValue, KeyField, list_key_columns
 from quiesce.limits import RECORD_KEYS_WORK, STORED_KEYS_WORK, WRITE_WORK
 from quiesce.v1.databases_pb2 import ClassDefinition, Database, IndexDefinition, SchemaChange
 from quiesce_core.schema.bodies import MAX_STRUCT_FIELDS, FieldReader
-from quiesce_core.schema.constraints import Constraint
 
 # Most constants below are the price of one occurrence of the thing that they are named after.
 _OPERATION = 15_000

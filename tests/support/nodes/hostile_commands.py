@@ -4,11 +4,11 @@ from typing import Any
 
 from hypothesis import strategies as st
 
+from quiesce.constraints import PROPERTY_TYPES
 from quiesce.indexing import KEY_TYPES
 from quiesce.internal.v1 import checkpoints_pb2, peer_pb2
 from quiesce.v1 import databases_pb2 as db
 from quiesce.v1 import node_pb2, records_pb2
-from quiesce_core.schema.constraints import PROPERTY_TYPES
 from tests.support.nodes.entries import (
     BLOB,
     DOCUMENT,

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 import msgspec
 
 from quiesce.caching import cached_attribute
+from quiesce.constraints import Constraint
 from quiesce.date_keys import measure_zone_offsets
 from quiesce.errors import ConstraintViolated, InvalidDocument, MergeConflict
 from quiesce.records.schema import TIME_ZONE_SECTION, Schema
@@ -41,7 +42,7 @@ from quiesce_core.orientdb.survey import ExportSurvey
 from quiesce_core.schema.bodies import FieldReader, make_field_reader, validate_and_read_class
 from quiesce_core.schema.changes import change_schema, check_definition_size
 from quiesce_core.schema.compiled_schema import CompiledSchema
-from quiesce_core.schema.constraints import Constraint, check_constraints, compile_constraints
+from quiesce_core.schema.constraints import check_constraints, compile_constraints
 from quiesce_core.schema.security import collect_security_names, is_security_cluster_name
 
 MAX_CONFLICTS_SHOWN = 5

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from quiesce.constraints import Constraint
 from quiesce.date_keys import ZoneOffsets, has_twin_keys, list_twins
 from quiesce.errors import (
     DatabaseImporting,
@@ -15,7 +16,7 @@ from quiesce.errors import (
 from quiesce.indexing import IndexPlan, build_index_entries
 from quiesce.records.undo_marker import build_closed_error
 from quiesce_core.schema.compiled_schema import ClassPlan, CompiledSchema
-from quiesce_core.schema.constraints import Constraint, check_constraints, check_read_only_unchanged
+from quiesce_core.schema.constraints import check_constraints, check_read_only_unchanged
 from quiesce_core.schema.security import NOTHING_CLOSED
 from quiesce_core.schema.updates import check_changed_values
 from quiesce_core.schema.write_budget import WriteBudget

@@ -17,6 +17,7 @@ from itertools import chain
 
 import msgspec
 
+from quiesce.constraints import Constraint
 from quiesce.errors import (
     EdgeFieldChanged,
     EdgeFieldOccupied,
@@ -44,7 +45,6 @@ from quiesce_core._native import (
     read_edge_ends,
 )
 from quiesce_core.schema.compiled_schema import ClassPlan
-from quiesce_core.schema.constraints import Constraint
 from quiesce_node.state.pending import Changes
 from quiesce_node.state.writes.draft import WriteDraft
 from quiesce_node.store import keys
