@@ -43,7 +43,7 @@ class _ClassHeader(msgspec.Struct):
 _decode_header = msgspec.json.Decoder(_ClassHeader).decode
 # Caching helps because a list can only hold millions of fractions if they are short, and therefore repeat.
 _decode_value = msgspec.json.Decoder(float_hook=functools.lru_cache(1_024)(Decimal)).decode  # noqa: TID251 - cheap
-_split_document = msgspec.json.Decoder(dict[str, Raw]).decode
+split_document = msgspec.json.Decoder(dict[str, Raw]).decode
 _split_container = msgspec.json.Decoder(list[Raw] | dict[str, Raw]).decode
 
 # Takes a body. Returns its class (None if it has none) and the values of the wanted fields (UNSET if absent).
@@ -156,7 +156,7 @@ def _make_generic_splitter(fields: Sequence[str]) -> Callable[[bytes], tuple[Any
     """A slower equivalent of `_make_struct_decoder(fields, Raw)`, for fields that a struct cannot represent."""
 
     def split_values(body: bytes) -> tuple[Any, ...]:
-        document = _split_document(body)
+        document = split_document(body)
         return (document.get("@class"), *map(document.get, fields, repeat(UNSET)))
 
     return split_values

@@ -13,9 +13,8 @@ from msgspec import Raw
 from quiesce.constraints import Constraint
 from quiesce.date_keys import ZoneOffsets
 from quiesce.errors import ConstraintViolated
-from quiesce.records.decoding import split_document
 from quiesce_core._native import reserved_key_error
-from quiesce_core.schema.bodies import decode_fully
+from quiesce_core.schema.bodies import decode_fully, split_document
 from quiesce_core.schema.constraints import check_constraints
 
 # Below this cluster level, the nodes check all fields of an updated record, as version 0.7.0 does.
