@@ -25,6 +25,7 @@ from quiesce.v1.databases_pb2 import ClassDefinition, Database, PropertyDefiniti
 from quiesce.v1.recovery_job_pb2 import RECORD_ACTION_CONFLICT, RECORD_ACTION_REVERT, PlannedSchemaChange, RecordAction
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.recovery.attempt import RecoveryAttempt
+from quiesce_core.recovery.schema.dropped_records import count_dropped_records
 from quiesce_core.recovery.schema.indexes import IndexTransition
 from quiesce_core.recovery.schema.planning import ItemConflict, SchemaPlanner, count_cluster_records
 from quiesce_core.recovery.schema.tracing import (
@@ -83,6 +84,7 @@ class SchemaUndo:
         self._closed_by_earlier_run = self._get_closed_clusters()
         self._make_plan(record_counts=None)
         self._descriptions = self._describe_differences()
+        self._dropped_records: dict[ItemKey, int] = {}
         self._has_records_to_write = False
 
     def _make_plan(self, record_counts: Mapping[int, int] | None) -> None:
@@ -141,6 +143,7 @@ class SchemaUndo:
         for cluster, added_count in added_records.items():
             record_counts[cluster] = record_counts.get(cluster, 0) + added_count
         self._make_plan(record_counts)
+        self._dropped_records = count_dropped_records(self._live.schema, self.final_schema, record_counts)
         return len(self.planner.conflicts) == conflict_count
 
     def check_level(self) -> None:
@@ -348,7 +351,10 @@ class SchemaUndo:
         ]
         for key, description in self._descriptions.items():
             if key not in conflicts:
-                changes.append(PlannedSchemaChange(description=description, action=RECORD_ACTION_REVERT))
+                records = self._dropped_records.get(key)
+                changes.append(
+                    PlannedSchemaChange(description=description, action=RECORD_ACTION_REVERT, records=records)
+                )
         return changes
 
     def _describe_task(self, key: ItemKey) -> str:

@@ -15,7 +15,7 @@ from quiesce.records import RID, Document, LinkBag, LinkList, Long, create, dele
 from quiesce.v1.databases_pb2 import DropDatabaseRequest
 from quiesce_cli.terminal import main
 from quiesce_cli.terminal.output import Output
-from quiesce_cli.terminal.part_recovery import format_planned_record
+from quiesce_cli.terminal.part_recovery import format_planned_record, format_planned_schema_change
 from tests.support.cluster.database import NAME
 from tests.support.core.archived_site import ArchivedSite
 from tests.support.nodes import entries
@@ -163,3 +163,16 @@ def test_dropped_records_are_not_logged_below_level_6(tmp_path: Path) -> None:
     with contextlib.closing(ArchivedSite(tmp_path, level=5)) as site:
         site.sql("CREATE CLASS Town", "INSERT INTO Town SET n = 1", "DROP CLASS Town")
         assert site.history(limit=1).statements[0].description == "drop class Town"
+
+
+def test_plan_counts_the_records_of_dropped_classes(site: ArchivedSite) -> None:
+    site.sql("INSERT INTO Town (n) VALUES (1), (2), (3)")
+    ids = [site.run(text) for text in ("DROP CLASS Town", "CREATE CLASS City", "INSERT INTO City SET n = 1")]
+    report = site.undo(ids, dry_run=True)
+    assert sorted(map(format_planned_schema_change, site.attempt.schema_changes)) == [
+        "schema     drop class City (1 record)",
+        "schema     drop record cluster city (1 record)",
+        "schema     restore class Town (3 records)",
+        "schema     restore record cluster town (3 records)",
+    ]
+    assert site.undo(ids).part.listed_schema_changes == report.part.listed_schema_changes
