@@ -37,7 +37,7 @@ from quiesce_coordinator.api.orientdb import CHUNK_BYTES
 from quiesce_coordinator.api.snapshots import MAX_LISTED_OTHERS, MAX_LISTED_PINS
 from quiesce_coordinator.jobs import runner
 from quiesce_coordinator.scheduling import policies
-from quiesce_core.recovery.schema.marker import LISTED_ITEMS
+from quiesce_core.recovery.marker import LISTED_ITEMS
 from quiesce_core.repository.maintenance.recovery_kit import MAX_RECEIPTS
 from quiesce_core.repository.maintenance.summary import GROWTH_DAYS
 from quiesce_core.schema.accounts import ROLE_RIGHTS

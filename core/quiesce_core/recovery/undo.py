@@ -38,9 +38,9 @@ from quiesce.v1.recovery_job_pb2 import (
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.conflicts.same_values import SameValueStatements
 from quiesce_core.recovery.conflicts.violations import ViolationFinder
+from quiesce_core.recovery.marker import UndoRun
 from quiesce_core.recovery.part import PartRecovery
 from quiesce_core.recovery.planning import Obstacle, PlanNote, PlanRules, RecordTask, Stage
-from quiesce_core.recovery.schema.marker import UndoRun
 from quiesce_core.recovery.schema.tracing import SchemaTrace
 from quiesce_core.recovery.selection import iterate_in_thread
 from quiesce_core.recovery.tracing import ArchivedWrite, RecordTrace, VersionAuthor, count_links

@@ -53,8 +53,8 @@ from quiesce.v1.recovery_job_pb2 import (
 )
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.recovery.attempt import RecoveryAttempt
+from quiesce_core.recovery.marker import UndoRun, remove_counters
 from quiesce_core.recovery.planning import PartTask, PlanRules, WritePlan, list_ids_to_read, plan_write
-from quiesce_core.recovery.schema.marker import UndoRun, remove_counters
 from quiesce_core.recovery.vertices import MutableVertex, build_link_merge
 from quiesce_core.recovery.worksheet import Worksheet, batch_items, measure_task_bytes
 from quiesce_core.schema.compiled_schema import CompiledSchema
@@ -119,18 +119,23 @@ class LiveDatabase:
         return self._undo
 
     async def replace_definition(
-        self, definition: Database, *, final: Database, continues: bool, closed_clusters: Collection[int] = ()
+        self,
+        definition: Database,
+        *,
+        remaining_changes: Sequence[str],
+        continues: bool,
+        closed_clusters: Collection[int] = (),
     ) -> None:
         """Apply one schema step of an undo, unless the definition has changed since `schema` was read.
 
         If the undo `continues`, the step also marks it as unfinished, and closes exactly `closed_clusters` to other
-        writers. Otherwise it removes the marker. `final` is the definition at the end of the undo.
+        writers. Otherwise it removes the marker. `remaining_changes` describe what is left after the step.
 
         Raises the errors of `DaemonAdmin.replace_definition`.
         """
         marker = None
         if continues:
-            marker = self.undo.build_marker(self.schema.definition, definition, final, closed_clusters)
+            marker = self.undo.build_marker(self.schema.definition, remaining_changes, closed_clusters)
         request = ReplaceDefinitionRequest(
             database=self.schema.name,
             expected_definition=remove_counters(self.schema.definition),

@@ -1,4 +1,4 @@
-"""Finds, finishes and abandons undos that have stopped halfway. See `quiesce_core.recovery.schema.marker`."""
+"""Finds, finishes and abandons undos that have stopped halfway. See `quiesce_core.recovery.marker`."""
 
 import contextlib
 from collections.abc import Sequence
@@ -14,7 +14,7 @@ from quiesce.v1.jobs_pb2 import JOB_KIND_RECOVERY, Job
 from quiesce.v1.recoveries_pb2 import AbandonUndoResponse
 from quiesce.v1.recovery_job_pb2 import RecoverRequest
 from quiesce_coordinator.cluster_state.job_store import JobStore
-from quiesce_core.recovery.schema.marker import LISTED_ITEMS, remove_counters
+from quiesce_core.recovery.marker import LISTED_ITEMS, remove_counters
 from quiesce_core.server.daemon_client import DaemonClient
 
 

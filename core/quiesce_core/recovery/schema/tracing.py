@@ -99,6 +99,25 @@ def strip_index_state(index: IndexDefinition) -> IndexDefinition:
     return stripped
 
 
+def describe_changes(current: Database, final: Database) -> list[str]:
+    """Describe the steps from one definition to another, as in `restore index Item.code`. Indexes come first."""
+    current_items = split_definition(current)
+    final_items = split_definition(final)
+    class_names = {
+        key.name: item.name for key, item in (current_items | final_items).items() if key.kind is ItemKind.CLASS
+    }
+    descriptions = []
+    for key in sorted(final_items | current_items, key=lambda key: key.kind is not ItemKind.INDEX):
+        item = final_items.get(key)
+        if item == current_items.get(key) or key.kind is ItemKind.CLUSTER:
+            continue
+        name = class_names[key.name] if key.kind is ItemKind.CLASS else key.name
+        if key.kind is ItemKind.PROPERTY:
+            name = f"{class_names[key.class_name]}.{name}"
+        descriptions.append(f"{'drop' if item is None else 'restore'} {key.kind.value} {name}")
+    return descriptions
+
+
 class _PendingRevert(NamedTuple):
     """What is left to undo in one item."""
 

@@ -34,6 +34,7 @@ from quiesce_core.recovery.schema.tracing import (
     SchemaTrace,
     add_drop_task,
     build_class_key,
+    describe_changes,
     split_definition,
 )
 from quiesce_core.recovery.writer import LiveDatabase
@@ -314,7 +315,7 @@ class SchemaUndo:
                 with contextlib.suppress(OutcomeUnknown):
                     await self._live.replace_definition(
                         step.definition,
-                        final=self._plan.final,
+                        remaining_changes=describe_changes(step.definition, self._plan.final),
                         continues=not step.is_last,
                         closed_clusters=step.closed_clusters,
                     )

@@ -19,7 +19,7 @@ from quiesce_coordinator.jobs.recovery.unfinished import (
     clear_markers_of_running_undos,
     select_unfinished_undo,
 )
-from quiesce_core.recovery.schema.marker import remove_counters
+from quiesce_core.recovery.marker import remove_counters
 from tests.support.core.archived_site import ArchivedSite, read_ages, site
 from tests.support.core.site import ADA, BOB, CY, NAME, recover_whole
 from tests.support.nodes import entries

@@ -5,13 +5,12 @@ if its job was deleted or ran in another cluster. See docs/decisions/0126.
 """
 
 import copy
-from collections.abc import Collection, Container
+from collections.abc import Collection, Container, Sequence
 from dataclasses import dataclass
 
 from quiesce.errors import EarlierUndoUnfinished, LevelTooLow
 from quiesce.v1.databases_pb2 import Database, UnfinishedUndo
 from quiesce.v1.recovery_job_pb2 import RecoverRequest
-from quiesce_core.recovery.schema.tracing import ItemKind, split_definition
 from quiesce_core.recovery.undo_ids import UNDO_MARKER_LEVEL, derive_undo_id
 
 # The number of schema changes, and of classes, that the reports of an unfinished undo name.
@@ -57,15 +56,14 @@ class UndoRun:
         return (is_current and live.HasField("unfinished_undo")) or not self.can_mark
 
     def build_marker(
-        self, live: Database, target: Database, final: Database, closed_clusters: Collection[int]
+        self, live: Database, remaining_changes: Sequence[str], closed_clusters: Collection[int]
     ) -> UnfinishedUndo | None:
-        """Return the marker for a step from `live` to `target`, on the way to `final`. Raises LevelTooLow."""
+        """Return the marker for the next step after `live`. Raises LevelTooLow."""
         if closed_clusters:
             self.check_can_close()
         if not self.can_mark:
             return None
         earlier_ids = [run_id for run_id in live.unfinished_undo.statement_ids if run_id != self.statement_id]
-        remaining_changes = _describe_changes(target, final)
         return UnfinishedUndo(
             job_id=self.job_id,
             statement_ids=[*earlier_ids, self.statement_id],
@@ -94,22 +92,3 @@ def _build_finishing_request(request: RecoverRequest) -> RecoverRequest:
     return RecoverRequest(
         undo=undo, on_conflict=request.on_conflict, allow_steps=request.allow_steps, force=request.force
     )
-
-
-def _describe_changes(current: Database, final: Database) -> list[str]:
-    """Describe the steps from one definition to another, as in `restore index Item.code`. Indexes come first."""
-    current_items = split_definition(current)
-    final_items = split_definition(final)
-    class_names = {
-        key.name: item.name for key, item in (current_items | final_items).items() if key.kind is ItemKind.CLASS
-    }
-    descriptions = []
-    for key in sorted(final_items | current_items, key=lambda key: key.kind is not ItemKind.INDEX):
-        item = final_items.get(key)
-        if item == current_items.get(key) or key.kind is ItemKind.CLUSTER:
-            continue
-        name = class_names[key.name] if key.kind is ItemKind.CLASS else key.name
-        if key.kind is ItemKind.PROPERTY:
-            name = f"{class_names[key.class_name]}.{name}"
-        descriptions.append(f"{'drop' if item is None else 'restore'} {key.kind.value} {name}")
-    return descriptions
