@@ -45,7 +45,7 @@ def test_class_stays_closed_until_the_undo_is_finished_or_abandoned(tmp_path: Pa
         return job_id
 
     def cancel(job_id: str) -> dict[str, str]:
-        run(f"jobs cancel {job_id} --yes")
+        run_ok(f"jobs cancel {job_id}")
         [condition] = until(list_conditions, 60, "the status reports the undo")
         paused.unlink()
         return condition
