@@ -91,7 +91,6 @@ def test_command_lists_conflicts_and_violations(production):
     lines = production.run(*undo, "--on-conflict", "skip", "--dry-run", "--output", "json").splitlines()
     assert sum("lacks the mandatory property Item.name" in json.dumps(json.loads(line)) for line in lines) == 2
     result = production.run(*undo, "--on-conflict", "skip", "--yes")
-    print(failure.output, failure.error, lines, result)
     assert "class Note stays as it is" in result
     assert "Item  it lacks the mandatory property Item.name" in result
     with production.connect_application() as client:
