@@ -78,12 +78,12 @@ def test_command_lists_conflicts_and_violations(production):
     notes = ["CREATE CLASS Note", "INSERT INTO Note SET n = 1"]
     run_sql(*notes, "CREATE CLASS Item", "CREATE PROPERTY Item.name STRING (MANDATORY)")
     run_sql("CREATE PROPERTY Item.n INTEGER", "CREATE INDEX Item.n UNIQUE", "INSERT INTO Item SET n = 7, name = 'tea'")
-    production.run("restore-points", "create", "start")
+    production.run("restore-points", "create", "before-v2")
     run_sql("DROP CLASS Note", *notes, "DROP INDEX Item.n", "CREATE INDEX Item.n NOTUNIQUE", "DROP PROPERTY Item.name")
-    production.run("restore-points", "create", "end")
+    production.run("restore-points", "create", "after-v2")
     run_sql("INSERT INTO Note SET n = 2", "INSERT INTO Item SET n = 7")
 
-    undo = ("undo", "--since", "start", "--until", "end", "--database", DATABASE)
+    undo = ("undo", "--since", "before-v2", "--until", "after-v2", "--database", DATABASE)
     failure = production.try_run(*undo, "--dry-run")
     refused(failure, UndoSchemaConflict, "--on-conflict skip")
     assert "have the same key in the unique index `Item.n`" in failure.output
