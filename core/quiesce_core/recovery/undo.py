@@ -53,7 +53,7 @@ from quiesce_core.repository.archive.history import ChangeRange, clip_ranges
 from quiesce_core.repository.archive.search import read_record_changes, scan_changes, starts_undo
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint, SnapshotDatabase
 from quiesce_core.schema.compiled_schema import CompiledSchema
-from quiesce_core.schema.security import SecurityClasses
+from quiesce_core.schema.security import SecurityClasses, find_security_classes
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.pages import PAGE_POSITIONS
 
@@ -323,10 +323,11 @@ class _StatementTracer:
         """Trace a new definition, and the deletion of the records in the record clusters that it drops."""
         # Learn about edge classes that existed only temporarily. Their edge lists must not be reverted like plain
         # fields.
-        schema = CompiledSchema(change.schema.definition)
+        schema = Schema(change.schema.definition)
         graph.add_schema(schema)
-        if schema.security not in self.security_history[-1:]:
-            self.security_history.append(schema.security)
+        security = find_security_classes(schema)
+        if security not in self.security_history[-1:]:
+            self.security_history.append(security)
         if self.schema_trace is not None:
             self.schema_trace.add_definition(change.schema.definition, author)
 
