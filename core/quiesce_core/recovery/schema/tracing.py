@@ -208,6 +208,10 @@ class SchemaTrace:
         self._items = split_definition(definition)
         if not (self._traces or author.is_selected):
             self.first = definition
+        if author.is_selected and author.is_declared_undo:
+            # An undo may write past a constraint without changing it, so the undo of that undo must be able to as well.
+            for key in select_kind(old_items, ItemKind.PROPERTY):
+                self._traces.setdefault(key, _ItemTrace())
         for key in {**old_items, **self._items}:
             old = old_items.get(key)
             new = self._items.get(key)
@@ -219,8 +223,10 @@ class SchemaTrace:
                 trace.add_change(copy.deepcopy(old), copy.deepcopy(new), author)
 
     def list_changed_classes(self) -> set[str]:
-        """Return the lower-case names of the classes that have a traced property."""
-        return {key.class_name for key in self._traces if key.kind is ItemKind.PROPERTY}
+        """Return the lower-case names of the classes that have a changed property."""
+        return {
+            key.class_name for key, trace in self._traces.items() if key.kind is ItemKind.PROPERTY and trace.changes
+        }
 
     def build_tasks(self) -> dict[ItemKey, ItemTask]:
         """Return a task for each item that remains to be reverted, in the order of their first selected changes."""

@@ -162,8 +162,10 @@ def test_constraint_that_the_migration_lifted_for_a_while_binds_everyone_but_the
             site.sql("UPDATE Item SET n = 0")
 
     with write_between_steps(site, write):
-        site.undo(ids)
-    assert read_values(site, "n") == [1, 2, 3]
+        undo_id = site.undo(ids).statement_id
+        assert read_values(site, "n") == [1, 2, 3]
+        site.undo(undo_id)
+    assert read_values(site, "n") == [11, 12, 13]
 
 
 @pytest.mark.promise("P20")
