@@ -33,10 +33,12 @@ def test_one_history_equals_the_model() -> None:
 @pytest.mark.promise("P20", fault="the undo of a migration is killed between its steps")
 def test_undone_migrations_equal_the_model() -> None:
     counts = sum((run_migration(InProcess(), seed) for seed in range(30)), Counter[str]())
-    cases = ("alone", "undo of the undo", "beside an application", "conflict", "skip", "undo of all users", "kill")
-    assert all(counts[case] for case in cases), counts
+    endings = ("alone", "undo of the undo", "beside an application", "refusal", "stop", "skip", "undo of all users")
+    events = ("finished after a correction", "write to a closed class", "write of the same value", "kill")
+    assert all(counts[case] for case in (*endings, *events)), counts
 
 
 @pytest.mark.extended
 def test_one_migration_equals_the_model() -> None:
-    run_migration(InProcess(), seed=1)
+    counts = run_migration(InProcess(), seed=204)
+    assert all(counts[case] for case in ("beside an application", "write beside a job", "kill")), counts

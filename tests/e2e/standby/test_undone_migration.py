@@ -14,7 +14,7 @@ from quiesce import Client, create
 from quiesce.errors import ConfirmationRequired, InvalidRequest, UnknownSnapshot
 from quiesce.limits import INDEX_BUILD_BATCH_RECORDS
 from quiesce.records import RID
-from tests.robustness.undos.migration_model import State
+from tests.robustness.undos.migration_state import State
 from tests.support.e2e.people import DATABASE, advanced, check_all, contents, hammer, make_database
 from tests.support.e2e.shop import Shop
 

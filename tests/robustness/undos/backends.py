@@ -83,6 +83,8 @@ class Outcome:
     # The schema changes that a dry run would make, and those that are skipped or conflicting.
     planned_schema: set[str] = field(default_factory=set)
     listed_schema: set[str] = field(default_factory=set)
+    # The records that are kept, although they violate the restored schema.
+    violators: set[RID] = field(default_factory=set)
 
     @classmethod
     def from_json(cls, result: dict[str, Any], changes: list[dict[str, Any]], error: QuiesceError | None) -> Outcome:
@@ -90,6 +92,8 @@ class Outcome:
         part = report.get("part") or {}
         outcome = cls(error, atomic=part.get("atomic", False), attempts=result.get("attempts", 1))
         outcome.statement_id = int(report.get("statement_id") or "0", 16)
+        outcome.violators = {RID(violation["id"]) for violation in part.get("listed_violations", ())}
+        assert int(part.get("violations", 0)) == len(outcome.violators), "the count differs from the list"
         for record in part.get("skipped_records", ()):
             assert record["detail"], f"no reason is given: {record}"
             outcome.listed.add(RID(record["id"]))
@@ -175,6 +179,10 @@ class InProcess:
         # A note may outlive the record that it is about.
         problems = [problem for problem in self._site.find_problems() if "`about`" not in problem]
         assert not problems, problems
+
+    def reports_unfinished_undo(self) -> bool:
+        """There is no coordinator here, so this reads the marker from which it computes the status."""
+        return self.read_definition().HasField("unfinished_undo")
 
     def preview(self, command: Command) -> Outcome:
         return self._run_engine(command, dry_run=True)
@@ -322,6 +330,16 @@ class RealProcesses:
         self.execute(OPERATOR, "DROP CLASS Note IF EXISTS")
         answer = self._call("console", "--database", self._database, "-c", "CHECK DATABASE")
         assert not answer.code, answer
+
+    def reports_unfinished_undo(self) -> bool:
+        def has_error() -> bool:
+            conditions = json.loads(self._call("status", "--output=json").output)["conditions"]
+            error = {"kind": "undo-unfinished", "subject": self._database, "severity": "error"}
+            return any(error.items() <= condition.items() for condition in conditions)
+
+        is_marked = self.read_definition().HasField("unfinished_undo")
+        until(lambda: has_error() == is_marked, 60, "the status agrees with the definition")
+        return is_marked
 
     def preview(self, command: Command) -> Outcome:
         if isinstance(command, Recover):

@@ -1,209 +1,180 @@
 """What undoing a migration must make of a database, and which conflicts it may report.
 
-The model sees only the state of the database after each statement, and who ran the statement. It splits a state into
-*cells*, such as one field of one record, or one property. An undo must return each cell that the migration changed to
-its earlier value, and leave all other cells alone.
+The model keeps the database as it would be without the migration: the marked state, plus each cell that the application
+has changed. A cell is *pending* while the real database differs from that. An undo must leave no cell pending, and the
+application is in its way if it writes to a pending cell. This module must never import the engine.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
-from typing import Any
 
-from google.protobuf.json_format import MessageToDict
-
-from quiesce.records import RID, Record
-from quiesce.v1.databases_pb2 import Database
-
-# A cell is `("record", id)`, `("field", id, name)`, `("class", name)`, `("property", class, name)`, `("index", name)`,
-# `("cluster", id)` or `("setting", name)`. A state omits the cells that do not exist.
-Cell = tuple[Any, ...]
-Cells = dict[Cell, Any]
-_BAG_PREFIXES = ("out_", "in_")
-
-
-@dataclass
-class State:
-    """A complete database, apart from versions, counters, index ids and the order of links."""
-
-    cells: Cells
-    # The sorted links in each edge field of a vertex. An empty field is the same as a missing one.
-    bags: dict[tuple[RID, str], list[RID]]
-    property_order: dict[str, list[str]]
-
-    @classmethod
-    def read(cls, definition: Database, records: Iterable[Record]) -> State:
-        state = cls({}, {}, {})
-        cells = state.cells
-        schema = MessageToDict(definition, preserving_proto_field_name=True)
-        for cluster in schema["clusters"]:
-            cells["cluster", cluster.get("id", 0)] = cluster["name"]
-        for attributes in schema["classes"]:
-            name = attributes["name"]
-            properties = attributes.pop("properties", [])
-            cells["class", name] = attributes
-            cells |= {("property", name, declared["name"]): declared for declared in properties}
-            state.property_order[name] = [declared["name"] for declared in properties]
-        for index in schema.get("indexes", ()):
-            del index["id"]
-            cells["index", index["name"]] = index
-        cells |= {("setting", name): value for name, value in schema.get("preserved", {}).items()}
-
-        for record in records:
-            cells["record", record.rid] = True
-            for name, value in record.document().items():
-                if not name.startswith(_BAG_PREFIXES):
-                    # A tuple distinguishes null from a missing field, and 1 from 1.0.
-                    cells["field", record.rid, name] = (value, type(value))
-                elif value:
-                    state.bags[record.rid, name] = sorted(value)
-        return state
-
-    def list_names(self, kind: str) -> list[Any]:
-        return [cell[1] for cell in self.cells if cell[0] == kind]
-
-
-def find_differences(first: dict[Any, Any], second: dict[Any, Any]) -> dict[Any, tuple[Any, Any]]:
-    return {key: (first.get(key), second.get(key)) for key in {**first, **second} if first.get(key) != second.get(key)}
-
-
-def group_records(cells: Cells) -> dict[RID, dict[str, Any]]:
-    records: dict[RID, dict[str, Any]] = {cell[1]: {} for cell in cells if cell[0] == "record"}
-    for cell, value in cells.items():
-        if cell[0] == "field" and cell[1] in records:
-            records[cell[1]][cell[2]] = value[0]
-    return records
-
-
-def derive_bags(cells: Cells) -> dict[tuple[RID, str], list[RID]]:
-    """Return the edge fields that the vertices of a whole graph have."""
-    bags = defaultdict(list)
-    for rid, fields in sorted(group_records(cells).items()):
-        for side in ("out", "in") if "out" in fields else ():
-            bags[fields[side], f"{side}_{fields['@class']}"].append(rid)
-    return dict(bags)
+from quiesce.records import RID
+from tests.robustness.undos.migration_rules import (
+    find_property,
+    is_unique,
+    is_valid_key,
+    list_broken_rules,
+    list_indexed_records,
+)
+from tests.robustness.undos.migration_state import (
+    Cell,
+    Cells,
+    State,
+    find_differences,
+    group_records,
+    is_schema_cell,
+    list_lineage,
+)
 
 
 @dataclass
 class Prediction:
-    """The cells after an undo, and its conflicts. Each conflict is a sentence for the log of the test."""
+    """The conflicts of an undo that starts now. Each is a sentence for the log of the test."""
 
-    cells: Cells
     # The undo must report a conflict, and change nothing.
     certain: list[str] = field(default_factory=list)
-    # The undo cannot build an old unique index again, because of later writes. It finds that out only at the end.
-    late: list[str] = field(default_factory=list)
     # Reverting would be harmless, but the undo may report a conflict, because someone worked on the same thing.
     possible: list[str] = field(default_factory=list)
+    # The records that the old indexes would reject, each with the indexed field.
+    bad_keys: dict[RID, str] = field(default_factory=dict)
 
 
 class MigrationModel:
+    """Call one of the `observe` methods after each change.
+
+    Attributes:
+        expected: the cells after the undo.
+        later_work: the cells that the application has changed.
+        last_writes: the values that the application has written, unless the migration has changed them since.
+        migrated_classes: the classes whose definitions or records the migration has changed.
+    """
+
     def __init__(self, marked: State) -> None:
         self.marked = marked
         self.current = marked
-        # Like `current.cells`, but a deleted record keeps its last fields.
-        self._last_values = dict(marked.cells)
-        # The value of each cell before the migration changed it, unless the migration changed it back.
-        self._originals: Cells = {}
-        # The cells that others changed after the migration had changed them.
-        self._contested: set[Cell] = set()
-        # The cells that others changed at any time.
+        self.expected = dict(marked.cells)
         self.later_work: set[Cell] = set()
+        self.last_writes: Cells = {}
+        self.migrated_classes: set[str] = set()
+        # The cells that the application wrote while they were pending, with the values that the undo would have set.
+        self._contested: Cells = {}
+        # The records that the application updated without changing them. The archive does not show the assigned fields.
+        self._rewritten: set[RID] = set()
         self._touched_by_migration: set[Cell] = set()
+        # The vertices of each edge that has ever existed.
+        self._ends = defaultdict[RID, set[RID]](set)
 
-    def observe(self, state: State, *, is_migration: bool) -> None:
-        """Take note of the state after one statement."""
-        for cell, (old, new) in find_differences(self.current.cells, state.cells).items():
-            record = ("record", cell[1])
-            if cell[0] == "field" and record not in state.cells:
-                continue
-            self._last_values[cell] = new
-            if cell[0] == "field" and record not in self.current.cells:
-                continue
-            if is_migration:
-                self._touched_by_migration.add(cell)
-                if self._originals.setdefault(cell, old) == new and cell not in self._contested:
-                    self._cancel(cell)
-            else:
-                self.later_work.add(cell)
-                if cell in self._originals or (cell[0] == "field" and record in self._originals):
-                    self._contested.add(cell)
+    def is_pending(self, cell: Cell) -> bool:
+        return self.current.cells.get(cell) != self.expected.get(cell)
+
+    def _advance(self, state: State) -> None:
+        for cell, value in self.current.cells.items():
+            if cell[0] == "field" and cell[2] in ("out", "in"):
+                self._ends[cell[1]].add(value[0])
         self.current = state
 
-    def _cancel(self, cell: Cell) -> None:
-        """Forget a change that the migration has taken back, unless that loses what others wrote to the record."""
-        if cell[0] != "record" or not any(other[:2] == ("field", cell[1]) for other in self._contested):
-            del self._originals[cell]
+    def observe_migration(self, state: State) -> None:
+        both = self.current.cells | state.cells
+        for cell in find_differences(self.current.cells, state.cells):
+            self._touched_by_migration.add(cell)
+            self.last_writes.pop(cell, None)
+            if cell[0] in ("class", "property"):
+                self.migrated_classes.add(cell[1])
+            elif cell[0] == "index":
+                self.migrated_classes.add(both[cell]["class_name"])
+            elif cell[0] == "field" and (class_name := both.get(("field", cell[1], "@class"))):
+                self.migrated_classes.add(class_name[0])
+        self._advance(state)
+
+    def observe_undo(self, state: State) -> None:
+        self._advance(state)
+
+    def observe_application(self, state: State) -> None:
+        for cell, (_, value) in find_differences(self.current.cells, state.cells).items():
+            record = ("record", cell[1])
+            is_in_migrations_record = cell[0] == "field" and record in state.cells and record in self.current.cells
+            is_in_migrations_record &= record not in self.expected
+            if self.is_pending(cell) or is_in_migrations_record:
+                self._contested.setdefault(cell, self.expected.get(cell))
+            self.later_work.add(cell)
+            self.last_writes[cell] = value
+            if value is None:
+                self.expected.pop(cell, None)
+            elif not is_in_migrations_record:
+                self.expected[cell] = value
+
+        # A deleted record also loses the fields that the migration has removed.
+        for cell in [cell for cell in self.expected if cell[0] == "field" and ("record", cell[1]) not in self.expected]:
+            self._contested.setdefault(cell, self.expected.pop(cell))
+        self._advance(state)
+
+    def observe_same_values(self, rid: RID, names: Collection[str], *, is_archived: bool) -> None:
+        """Take note of an update that has changed nothing. `is_archived`: it precedes the plan of the undo."""
+        self._rewritten.add(rid)
+        if not is_archived or ("record", rid) not in self.expected:
+            return
+        for cell in filter(self.is_pending, [("field", rid, name) for name in names]):
+            self._contested.setdefault(cell, self.expected.pop(cell, None))
+            self.later_work.add(cell)
+            self.last_writes[cell] = self.current.cells.get(cell)
+            if cell in self.current.cells:
+                self.expected[cell] = self.current.cells[cell]
 
     def predict(self) -> Prediction:
-        values = {cell: value for cell, value in (self._last_values | self._originals).items() if value is not None}
-        cells = {cell: value for cell, value in values.items() if cell[0] != "field" or ("record", cell[1]) in values}
-        prediction = Prediction(cells)
-
-        for cell in self._contested:
-            is_reverted = self.current.cells.get(cell) == cells.get(cell)
-            conflicts = prediction.possible if is_reverted else prediction.certain
+        prediction = Prediction()
+        current = self.current.cells
+        for cell, original in self._contested.items():
+            is_deleted = cell[0] == "field" and ("record", cell[1]) not in current.keys() | self.expected.keys()
+            conflicts = prediction.possible if is_deleted or current.get(cell) == original else prediction.certain
             conflicts.append(f"others changed {cell}")
-        for cell in self._originals:
-            if cell[0] == "field" and ("record", cell[1]) in self.later_work and ("record", cell[1]) not in cells:
-                prediction.possible.append(f"others deleted the record of {cell}")
-        prediction.certain += _find_orphans(cells)
-        prediction.possible += self._find_disturbed_work(cells)
-        prediction.possible += self.find_violations(self.current.cells, cells)
-        for index_name in _find_duplicate_keys(cells):
-            # The undo checks an index beforehand only if it keeps that index.
-            is_kept = self.current.cells.get(("index", index_name)) == cells["index", index_name]
-            has_same_classes = all(self.current.cells.get(cell) == cells[cell] for cell in cells if cell[0] == "class")
-            conflicts = prediction.certain if is_kept and has_same_classes else prediction.late
-            conflicts.append(f"index {index_name} has a duplicate key")
+        pending_ids = {cell[1] for cell in find_differences(current, self.expected) if not is_schema_cell(cell)}
+        prediction.possible += [f"others wrote {rid} without a change" for rid in sorted(self._rewritten & pending_ids)]
+        prediction.certain += _find_orphans(self.expected)
+        prediction.possible += self._find_disturbed_work()
+        prediction.possible += self.find_violations(current, self.expected)
+        prediction.bad_keys = dict(_find_bad_keys(self.expected))
+        prediction.certain += [f"{rid} has a duplicate or invalid {name}" for rid, name in prediction.bad_keys.items()]
         return prediction
 
-    def _find_disturbed_work(self, cells: Cells) -> Iterator[str]:
+    def _find_disturbed_work(self) -> Iterator[str]:
+        changed_names = {cell[2] for cell in self._touched_by_migration if cell[0] == "property"}
         for cell in self.later_work:
-            if cell[0] == "index" and (index := cells.get(cell)):
+            if cell[0] == "index" and (index := self.expected.get(cell)):
                 for indexed in index["fields"]:
-                    if any(other[0] == "property" and other[2] == indexed["name"] for other in self._originals):
+                    if indexed["name"] in changed_names:
                         yield f"others have indexed the changed property {indexed['name']}"
-            if cell[0] == "record" and cell not in self.current.cells:
-                # The record was an edge of a vertex that comes back, or a vertex whose dropped edges come back.
-                ends = {self._last_values.get(("field", cell[1], side), (None,))[0] for side in ("out", "in")}
-                if any(("record", end) in self._touched_by_migration for end in ends):
-                    yield f"others deleted {cell}, an edge of a dropped vertex"
+            is_deleted = cell[0] == "record" and cell not in self.current.cells
+            # The record was an edge of a vertex that comes back, or a vertex whose dropped edges come back.
+            if is_deleted and any(("record", end) in self._touched_by_migration for end in self._ends[cell[1]]):
+                yield f"others deleted {cell}, an edge of a dropped vertex"
 
     def find_violations(self, before: Cells, cells: Cells) -> Iterator[str]:
-        """Yield the constraints that stay in force, and that a record which the undo has to write would violate."""
+        """Yield the constraints that the migration has left alone, and that a value which the undo writes violates."""
         current_records = group_records(before)
         for rid, fields in group_records(cells).items():
-            is_relinked = ("class", fields.get("@class")) in cells and "V" in list_lineage(cells, fields["@class"])
-            if fields == current_records.get(rid) and not is_relinked:
+            current = current_records.get(rid)
+            if fields == current:
                 continue
-            for class_name in list_lineage(cells, fields.get("@class")):
-                for cell, declared in cells.items():
+            for owner in list_lineage(cells, fields.get("@class")):
+                for cell in [cell for cell in cells if cell[:2] == ("property", owner)]:
+                    name = cell[2]
+                    is_written = current is None or before.get(("field", rid, name)) != cells.get(("field", rid, name))
                     is_lifted = cell in self._touched_by_migration and cell not in self.later_work
-                    if cell[:2] == ("property", class_name) and not is_lifted:
-                        old_value = current_records.get(rid, fields).get(cell[2])
-                        if _violates(declared, fields.get(cell[2]), old_value):
-                            yield f"{rid} violates {cell}"
+                    if is_written and not is_lifted and list_broken_rules(cells[cell], fields, current):
+                        yield f"{rid} violates {cell}"
 
-
-def _violates(declared: dict[str, Any], value: Any, old_value: Any) -> bool:
-    if declared.get("read_only") and value != old_value:
-        return True
-    if value is None:
-        return bool(declared.get("mandatory"))
-    if not isinstance(value, {"INTEGER": int, "STRING": str}[declared["type"]]):
-        return True
-    size: Any = len(value) if isinstance(value, str) else value
-    return bool(size < int(declared.get("min", -1)))
-
-
-def list_lineage(cells: Cells, class_name: str | None) -> list[str]:
-    lineage = [class_name] if class_name else []
-    for name in lineage:
-        lineage += [
-            parent for parent in cells.get(("class", name), {}).get("super_classes", ()) if parent not in lineage
-        ]
-    return lineage
+    def list_violators(self, migrated: Cells) -> set[RID]:
+        """Return the records in which the application's work violates a rule that only the old schema has."""
+        violators = set()
+        for rid, fields in group_records(self.expected).items():
+            for name in {cell[2] for cell in self.expected if cell[0] == "property"}:
+                old = find_property(self.expected, fields.get("@class"), name)
+                new = find_property(migrated, fields.get("@class"), name)
+                is_later_work = not self.later_work.isdisjoint([("record", rid), ("field", rid, name)])
+                if is_later_work and list_broken_rules(old, fields) - list_broken_rules(new, fields):
+                    violators.add(rid)
+        return violators
 
 
 def _find_orphans(cells: Cells) -> Iterator[str]:
@@ -227,12 +198,11 @@ def _find_orphans(cells: Cells) -> Iterator[str]:
     yield from (f"two record clusters would be called {name}" for name, count in names.items() if count > 1)
 
 
-def _find_duplicate_keys(cells: Cells) -> Iterator[str]:
-    records = group_records(cells).values()
-    for cell, index in cells.items():
-        if cell[0] == "index" and index["type"] == "UNIQUE":
-            members = [fields for fields in records if index["class_name"] in list_lineage(cells, fields.get("@class"))]
-            keys = [fields.get(index["fields"][0]["name"]) for fields in members]
-            keys = [str(key) for key in keys if key is not None or not index.get("nulls_ignored")]
-            if len(set(keys)) < len(keys):
-                yield index["name"]
+def _find_bad_keys(cells: Cells) -> Iterator[tuple[RID, str]]:
+    for index in [value for cell, value in cells.items() if cell[0] == "index"]:
+        name = index["fields"][0]["name"]
+        keys = {rid: fields.get(name) for rid, fields in list_indexed_records(cells, index).items()}
+        counts = Counter(key for key in keys.values() if key is not None or not index.get("nulls_ignored"))
+        for rid, key in sorted(keys.items()):
+            if not is_valid_key(index, key) or (is_unique(index) and counts[key] > 1):
+                yield rid, name

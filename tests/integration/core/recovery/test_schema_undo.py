@@ -31,7 +31,7 @@ from quiesce.v1.recovery_job_pb2 import Recovery, RecoveryReport
 from quiesce_cli.terminal.commands.backups.recover import describe_plan, describe_result
 from quiesce_core.recovery import undo_selection
 from quiesce_core.recovery.vertices import GraphSchema
-from tests.robustness.undos.migration_model import State
+from tests.robustness.undos.migration_state import State
 from tests.support.core.archived_site import ArchivedSite, read_ages, site
 from tests.support.core.site import ADA, BOB, CY, NAME
 from tests.support.nodes import entries
