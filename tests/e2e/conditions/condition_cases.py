@@ -772,7 +772,7 @@ def kill_undo_of_migration(site: Production) -> Case:
     console = ("console", "--database", "people", "-c")
     site.run(*console, "CREATE CLASS Draft; INSERT INTO Draft SET n = 1")
     site.run("restore-points", "create", "before-drop")
-    site.run(*console, "DROP CLASS Draft")
+    site.run(*console, "DROP CLASS Draft", "--yes")
     assert site.try_run("undo", "--since", "before-drop", "--database", "people", "--yes").code
     restart_coordinators("")
     condition = yield
