@@ -37,7 +37,7 @@ def site(tmp_path: Path) -> ArchivedSite:
     return ArchivedSite(tmp_path)
 
 
-@pytest.fixture(params=["within the step", "in the background"])
+@pytest.fixture(params=["within the step", pytest.param("in the background", marks=pytest.mark.long)])
 def index_builds(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     if request.param == "in the background":
         monkeypatch.setattr(databases, "INDEX_BUILD_BATCH_RECORDS", 0)
@@ -269,6 +269,23 @@ def test_class_is_closed_while_the_reverted_values_violate_its_index(site: Archi
     site.sql("INSERT INTO Item SET n = 1, shop = 4")
     assert read_values(site, "n") == [1, 1, 1, 50, 1]
     assert describe_indexes(site) == {"key": "UNIQUE"}
+
+
+def test_write_just_before_the_closing_stops_the_undo_while_the_class_has_its_index(site: ArchivedSite) -> None:
+    ids = narrow_unique_key(site)
+    site.sql("UPDATE Item SET n = 7 WHERE shop = 1")
+    late_writes = ["INSERT INTO Item SET n = 1, shop = 2, late = true"]
+
+    def write() -> None:
+        if late_writes:
+            site.sql(late_writes.pop())
+
+    with write_between_steps(site, write), pytest.raises(FailedAfterChange, match="same key"):
+        site.undo(ids)
+    assert (describe_indexes(site), is_unfinished(site)) == ({"key": "UNIQUE"}, True)
+    site.sql("DELETE FROM Item WHERE late = true")
+    site.undo(ids)
+    assert (read_values(site, "n"), is_unfinished(site)) == ([7, 1, 1], False)
 
 
 @pytest.mark.promise("P20")
