@@ -14,7 +14,7 @@ from quiesce_cli.terminal.main import cli
 from quiesce_cli.terminal.output import Output
 
 # These errors are about settings that only a Python program has.
-PYTHON_ARGUMENTS = {"ca", "insecure", "stale"}
+PYTHON_ARGUMENTS = {"ca", "insecure", "stale", "unsafe"}
 
 
 def list_options(command: click.Command) -> Iterator[str]:

@@ -116,7 +116,7 @@ class ScriptedRecoveries(InProcessCluster):
             asyncio.create_task(run_while_leading(leadership, [jobs.run_as_leader, handler.sweep_hidden_databases]))
         )
         await jobs.ready.wait()
-        return Services(jobs, handler), self.tasks[-1]
+        return Services(client, jobs, handler), self.tasks[-1]
 
 
 def call_run(service: Services, **fields: Any) -> asyncio.Task[list[JobProgress]]:

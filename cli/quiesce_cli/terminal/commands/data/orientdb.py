@@ -41,6 +41,7 @@ def diff_export_files(output: Output, left: Path, right: Path, ignore_versions: 
         if limit == 0 or printed_count < limit:
             printed_count += 1
             fields = asdict(difference)
+            del fields["keys"]
             # The JSON key for the kind is `what`, and scripts depend on it.
             output.print_item("difference", {"what": fields.pop("kind"), **fields}, str(difference))
 
