@@ -1124,6 +1124,8 @@ class PartReport(Model[recovery_job_pb2.PartReport], message=recovery_job_pb2.Pa
         violations: ``int``. Set only for an undo: the number of later or skipped records that violate the restored
             schema. They are kept.
         listed_violations: ``list[SchemaViolation]``. The first 1,000 of these records. A dry run streams all of them.
+        violations_incomplete: ``bool``. The undo is complete, but the search for these records failed afterwards, so
+            there may be more of them.
     """
 
     selected: int
@@ -1147,6 +1149,7 @@ class PartReport(Model[recovery_job_pb2.PartReport], message=recovery_job_pb2.Pa
     finishes_undo: bool
     violations: int
     listed_violations: list[SchemaViolation]
+    violations_incomplete: bool
 
 
 class PlannedRecord(Model[recovery_job_pb2.PlannedRecord], message=recovery_job_pb2.PlannedRecord):

@@ -238,6 +238,8 @@ def describe_part(job: Job, *, lists_skipped: bool = False) -> str:
         lines += map(format_violation, part.listed_violations)
         if unlisted_count := part.violations - len(part.listed_violations):
             lines.append(f"And {unlisted_count:,} more. Rerun the command with `--dry-run` to list them all.")
+    if part.violations_incomplete:
+        lines.append("Warning: the undo is complete, but its search for records that violate the old schema failed.")
     if is_undo and report.statement_id:
         lines.append(f"To undo this: quiesce undo {format_statement_id(report.statement_id)}")
     return "\n".join(lines)

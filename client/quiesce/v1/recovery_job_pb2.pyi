@@ -660,6 +660,7 @@ class PartReport(_message.Message):
     FINISHES_UNDO_FIELD_NUMBER: _builtins.int
     VIOLATIONS_FIELD_NUMBER: _builtins.int
     LISTED_VIOLATIONS_FIELD_NUMBER: _builtins.int
+    VIOLATIONS_INCOMPLETE_FIELD_NUMBER: _builtins.int
     selected: _builtins.int
     """The snapshot records that match the selection, excluding records that were added by following edges and links."""
     put_back: _builtins.int
@@ -689,6 +690,8 @@ class PartReport(_message.Message):
     """The undo completes an unfinished one. That reopens its classes, even if nothing else is left to do."""
     violations: _builtins.int
     """Set only for an undo: the number of later or skipped records that violate the restored schema. They are kept."""
+    violations_incomplete: _builtins.bool
+    """The undo is complete, but the search for these records failed afterwards, so there may be more of them."""
     @_builtins.property
     def created_classes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The first 20 dropped classes that are recreated, which happens before the first write. `created_class_count` is
@@ -731,10 +734,11 @@ class PartReport(_message.Message):
         finishes_undo: _builtins.bool = ...,
         violations: _builtins.int = ...,
         listed_violations: _abc.Iterable[Global___SchemaViolation] | None = ...,
+        violations_incomplete: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic", b"atomic", "created_class_count", b"created_class_count", "created_classes", b"created_classes", "dangling_links", b"dangling_links", "deleted", b"deleted", "finishes_undo", b"finishes_undo", "listed_schema_changes", b"listed_schema_changes", "listed_violations", b"listed_violations", "omitted", b"omitted", "others_written_since", b"others_written_since", "overwritten", b"overwritten", "put_back", b"put_back", "relinked", b"relinked", "reverted", b"reverted", "schema_changes", b"schema_changes", "selected", b"selected", "skipped", b"skipped", "skipped_records", b"skipped_records", "skipped_schema_changes", b"skipped_schema_changes", "violations", b"violations", "written_since", b"written_since"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic", b"atomic", "created_class_count", b"created_class_count", "created_classes", b"created_classes", "dangling_links", b"dangling_links", "deleted", b"deleted", "finishes_undo", b"finishes_undo", "listed_schema_changes", b"listed_schema_changes", "listed_violations", b"listed_violations", "omitted", b"omitted", "others_written_since", b"others_written_since", "overwritten", b"overwritten", "put_back", b"put_back", "relinked", b"relinked", "reverted", b"reverted", "schema_changes", b"schema_changes", "selected", b"selected", "skipped", b"skipped", "skipped_records", b"skipped_records", "skipped_schema_changes", b"skipped_schema_changes", "violations", b"violations", "violations_incomplete", b"violations_incomplete", "written_since", b"written_since"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

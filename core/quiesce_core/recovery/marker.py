@@ -90,5 +90,9 @@ def _build_finishing_request(request: RecoverRequest) -> RecoverRequest:
     if request.undo.resolved.HasField("period"):
         undo.period.CopyFrom(request.undo.resolved.period)
     return RecoverRequest(
-        undo=undo, on_conflict=request.on_conflict, allow_steps=request.allow_steps, force=request.force
+        repository=request.repository,
+        undo=undo,
+        on_conflict=request.on_conflict,
+        allow_steps=request.allow_steps,
+        force=request.force,
     )

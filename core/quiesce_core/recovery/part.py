@@ -202,6 +202,7 @@ class PartRecovery:
         self._dropped_clusters: Set[int] = frozenset()
         self._violation_finder: ViolationFinder | None = None
         self._violation_count = 0
+        self._are_violations_incomplete = False
         self._listed_violations: list[SchemaViolation] = []
         # Start out with one atomic write, except to undo a statement that itself took several writes (`had_steps`).
         # A write of that size would delay all clients, and would rarely succeed on busy records.
@@ -291,14 +292,30 @@ class PartRecovery:
                 await self._write_changes()
                 if self._schema_undo is not None:
                     await self._schema_undo.restore_schema()
-                await self._find_violations()
             except QuiesceError:
                 written = self._describe_written()
                 with wrap_errors_after_change(written, has_changed=bool(written)):
                     raise
+            try:
+                await self._find_violations()
+            except QuiesceError:
+                # The undo is complete, and this search only adds to its report.
+                self._are_violations_incomplete = True
         return self._build_report()
 
     async def _relax_schema(self, schema_undo: SchemaUndo) -> None:
+        while True:
+            await self._close_classes(schema_undo)
+            conflict_count = len(schema_undo.planner.conflicts)
+            await schema_undo.relax_schema()
+            if len(schema_undo.planner.conflicts) == conflict_count:
+                break
+            # The draft still relies on a schema change that is now skipped.
+            await self._plan_changes()
+            self._refuse_conflicts()
+        self._writer.precedes_schema_step = not schema_undo.is_final()
+
+    async def _close_classes(self, schema_undo: SchemaUndo) -> None:
         # A closed class loses its index, so make sure first that no write has arrived which prevents the rebuild.
         while await schema_undo.close_classes():
             try:
@@ -307,8 +324,6 @@ class PartRecovery:
             except NotApplied:
                 await schema_undo.reopen_classes()
                 raise
-        await schema_undo.relax_schema()
-        self._writer.precedes_schema_step = not schema_undo.is_final()
 
     async def _plan_changes(self) -> None:
         """Build a draft that the nodes will accept, and decide whether it can be written atomically.
@@ -583,6 +598,7 @@ class PartRecovery:
             ],
             violations=self._violation_count,
             listed_violations=self._listed_violations,
+            violations_incomplete=self._are_violations_incomplete,
             dangling_links=self._dangling_links,
             created_classes=class_names[:_MAX_REPORTED_CLASSES],
             created_class_count=len(class_names),

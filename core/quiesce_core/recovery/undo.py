@@ -106,10 +106,11 @@ async def undo_statement(
             await tracer.list_later_writes(violation_finder)
 
         # Tracing also found the dropped record clusters. If one stays missing, its records cannot be put back.
+        write_clusters = recovery.get_write_schema().clusters
         missing_cluster_messages = {
             cluster_id: message
             for cluster_id, message in tracer.dropped_cluster_messages.items()
-            if cluster_id not in recovery.get_write_schema().clusters
+            if cluster_id not in write_clusters
         }
         _add_tasks_from_traces(sheet, recovery.rules, missing_cluster_messages, tracer.same_values, attempt)
         for security in tracer.security_history:

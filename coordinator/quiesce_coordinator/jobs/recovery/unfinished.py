@@ -42,6 +42,7 @@ async def select_unfinished_undo(client: DaemonClient, request: RecoverRequest) 
     definition = await _read_marked_definition(client, request.database)
     earlier = RecoverRequest.FromString(definition.unfinished_undo.request)
     request.undo.CopyFrom(earlier.undo)
+    request.repository = request.repository or earlier.repository
     request.on_conflict = request.on_conflict or earlier.on_conflict
     request.allow_steps |= earlier.allow_steps
     request.force |= earlier.force

@@ -306,6 +306,8 @@ class SchemaUndo:
             step = plan_step()
             if step is None or (self._has_marker_for(step) and self._is_live(step.definition)):
                 return
+            # A concurrent schema change may have led to a plan that needs a higher level than the first one.
+            self.check_level()
             self._attempt.report_progress("schema")
             await self._attempt.check_ownership()
             self.planner.expect_definition(step.definition)

@@ -20,6 +20,7 @@ from quiesce.records import create
 from quiesce_core.recovery.schema import undo as schema_undo
 from quiesce_node.state import databases
 from tests.support.core.archived_site import ArchivedSite
+from tests.support.core.site import limit_writes
 from tests.support.nodes import entries
 
 pytestmark = pytest.mark.extended
@@ -338,3 +339,39 @@ def test_level_5_returns_a_class_with_its_index_but_refuses_to_swap_indexes(tmp_
     with pytest.raises(LevelTooLow):
         site.undo(ids)
     assert describe_indexes(site) == {"Item.n": "NOTUNIQUE"}
+
+
+def test_level_5_refuses_a_swap_of_indexes_that_becomes_necessary_during_the_undo(tmp_path: Path) -> None:
+    site = ArchivedSite(tmp_path, level=5)
+    site.sql(*UNIQUE_ITEMS)
+    create_index = "CREATE INDEX other ON Item (n) NOTUNIQUE"
+    ids = migrate(site, "DROP INDEX Item.n", create_index, "UPDATE Item SET x = 1")
+    site.flush()
+    site.sql("DROP INDEX other")
+    site.after_write = lambda: site.sql(create_index)
+    with pytest.raises(FailedAfterChange, match="level"):
+        site.undo(ids, flush=False)
+    assert describe_indexes(site) == {"other": "NOTUNIQUE"}
+
+
+def test_conflict_that_is_skipped_in_the_relaxing_step_keeps_the_copies(
+    site: ArchivedSite, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site.sql("CREATE CLASS Person EXTENDS V", "CREATE CLASS Knows EXTENDS E", "CREATE CLASS Likes EXTENDS E")
+    ada, bob = site.sql("CREATE VERTEX Person SET n = 1"), site.sql("CREATE VERTEX Person SET n = 2")
+    site.sql(f"CREATE EDGE Knows FROM {ada} TO {bob} SET since = 2020")
+    ids = migrate(
+        site, f"CREATE EDGE Likes FROM {ada} TO {bob} SET year = 2020", "DELETE EDGE Knows", "DROP CLASS Knows"
+    )
+    # An atomic write of the outdated draft would fail as a whole.
+    limit_writes(monkeypatch, 3)
+    migrated = site.read_all()
+
+    def take_name() -> None:
+        if not site.schema.find_class("Knows"):
+            site.sql("CREATE CLASS Knows")
+
+    with write_between_steps(site, take_name):
+        report = site.undo(ids, "skip")
+    assert report.part.skipped_schema_changes
+    assert (site.read_all(), site.find_problems(), is_unfinished(site)) == (migrated, set(), False)

@@ -3,12 +3,13 @@
 import pytest
 
 from quiesce import models
-from quiesce.errors import UndoSchemaConflict
+from quiesce.errors import RecoveryContended, UndoSchemaConflict
 from quiesce.records import RID, LinkBag, update
 from quiesce.v1.jobs_pb2 import Job
 from quiesce.v1.recovery_job_pb2 import RECORD_ACTION_CONFLICT, RECORD_ACTION_DELETE, Recovery
 from quiesce_cli.json_forms import to_json_form
 from quiesce_cli.terminal.commands.backups.recover import describe_plan, describe_result
+from quiesce_core.recovery.conflicts.violations import ViolationFinder
 from tests.support.core.archived_site import read_ages, read_documents, site
 from tests.support.core.site import ADA, BOB, CY, limit_writes
 from tests.support.nodes.changes import trim
@@ -265,3 +266,16 @@ def test_later_records_that_violate_the_old_schema_are_kept_and_listed(site, is_
     assert (report.violations, [str(record.id) for record in report.listed_violations]) == (3, ["#8:1", "#8:3", "#8:4"])
     assert "violation  #8:1 Item  it lacks the mandatory property Item.name" in describe_result(result)
     assert read_values(site, "Item", "title") == [None, "milk", None, None, "salt"]
+
+
+def test_undo_succeeds_with_a_warning_if_only_the_search_for_violations_fails(site, monkeypatch):
+    async def fail(_finder):
+        raise RecoveryContended(detail="the read failed")
+
+    site.sql("CREATE CLASS Item", "CREATE PROPERTY Item.name STRING (MANDATORY)")
+    undo = migrate(site, "DROP PROPERTY Item.name", later=["INSERT INTO Item SET title = 'milk'"])
+    monkeypatch.setattr(ViolationFinder, "_add_unarchived_writes", fail)
+    result = Job(recovery=Recovery(report=undo(), request=site.last_request))
+    assert models.PartReport.from_proto(result.recovery.report.part).violations_incomplete
+    assert "the undo is complete, but its search" in describe_result(result)
+    assert "name" in site.schema.get_properties("Item")

@@ -68,7 +68,7 @@ def list_remedies(site: ArchivedSite) -> list[str]:
     return [condition.command for condition in check_undos(HealthState(now_ms=0, databases=databases))]
 
 
-def interrupt_undo(site: ArchivedSite, on_conflict: str = "fail") -> str:
+def interrupt_undo(site: ArchivedSite, on_conflict: str = "fail", repository: str = "") -> str:
     """Run a migration, and kill its undo before the first record. Return the name of the state before the migration."""
 
     def kill() -> None:
@@ -80,7 +80,7 @@ def interrupt_undo(site: ArchivedSite, on_conflict: str = "fail") -> str:
     site.user = "olga"
     site.before_write = kill
     with pytest.raises(KilledError):
-        site.undo([], on_conflict, since_name=name, user="migrator")
+        site.undo([], on_conflict, since_name=name, user="migrator", repository=repository)
     site.before_write = lambda: None
     return name
 
@@ -227,3 +227,13 @@ def test_undo_below_level_6_stores_no_marker(tmp_path: Path) -> None:
     site.sql("INSERT INTO Person SET age = 30")
     interrupt_undo(site)
     assert not site.schema.definition.HasField("unfinished_undo")
+
+
+def test_finishing_reads_the_repository_of_the_undo_unless_it_names_another(site: ArchivedSite) -> None:
+    def select_repository(name: str) -> str:
+        request = RecoverRequest(database=NAME, repository=name, undo=UndoSelection(finish=True))
+        site.cluster.run_with_client(lambda client: select_unfinished_undo(client, request))
+        return request.repository
+
+    interrupt_undo(site, repository="offsite")
+    assert (select_repository(""), select_repository("mirror")) == ("offsite", "mirror")
