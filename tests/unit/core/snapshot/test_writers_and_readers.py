@@ -35,6 +35,7 @@ SCALARS: dict[int, st.SearchStrategy[Any]] = {
     FieldDescriptor.TYPE_BYTES: st.binary(max_size=4),
     FieldDescriptor.TYPE_BOOL: st.booleans(),
     FieldDescriptor.TYPE_ENUM: st.integers(0, 9),
+    FieldDescriptor.TYPE_FIXED64: st.integers(0, 2**64 - 1),
     FieldDescriptor.TYPE_FLOAT: st.floats(width=32) | st.sampled_from([3.4028234e38, -3.4028234e38, 1e-45]),
     FieldDescriptor.TYPE_UINT32: st.integers(0, 32_767),
     FieldDescriptor.TYPE_UINT64: st.integers(0, 2**64 - 1),
@@ -69,6 +70,7 @@ def test_any_definition_round_trips(fields: dict[str, Any]) -> None:
     written = db.Database(**fields)
     read = decode_database_page(b"".join(raw for raw, _ in encode_database_segments(written)))
     assert (read.name, read.preserved) == (written.name, written.preserved)
+    assert read.unfinished_undo == written.unfinished_undo
     assert list(map(str, read.classes)) == list(map(str, written.classes))
     assert list(read.indexes) == [index for index in written.indexes if not index.HasField("build")]
 
