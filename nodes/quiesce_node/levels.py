@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterable, Mapping
 from quiesce.errors import LevelTooLow, NodeBelowLevel
 from quiesce.internal.v1.peer_pb2 import Account, Command
 from quiesce.records.expectations import clear_expectations, has_expectations
+from quiesce.v1.databases_pb2 import Database
 from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce.v1.records_pb2 import WriteRequest
 from quiesce_core.base.leases import LEARNER_BACKUP_LEVEL
@@ -37,6 +38,8 @@ _SWITCHOVER_LEVEL = 6
 _SCHEMA_EXPECTATIONS_LEVEL = 6
 # The level from which the change log has `DefinitionChange.dropped_records`.
 _DROPPED_RECORDS_LEVEL = 6
+# The level from which an index that keeps its id in `replace_definition` takes its new name.
+_INDEX_RENAME_LEVEL = 6
 # The first release that supports `GRANT_LEVEL`. Restored nodes must all store the same version, so not their own.
 _FIRST_VERSION_WITH_GRANTS = "0.8.0"
 
@@ -58,13 +61,18 @@ def compute_next_level(
     return common_level if common_level > current.level else None
 
 
-def choose_restored_level(snapshot_level: int, accounts: Iterable[Account]) -> ClusterLevel | None:
+def choose_restored_level(
+    snapshot_level: int, accounts: Iterable[Account], definitions: Iterable[Database]
+) -> ClusterLevel | None:
     """Return the level at which a restored store starts, or None for `FIRST_LEVEL`.
 
     The level only rises once all members are connected. Until then, a cluster whose source has protected its grants and
-    security classes must not stop doing so. Archived grants show that the level has risen after the snapshot.
+    security classes must not stop doing so. An archived grant or unfinished undo shows that the level has risen after
+    the snapshot.
     """
-    if snapshot_level < GRANT_LEVEL and not any(account.user.grants for account in accounts):
+    has_grants = any(account.user.grants for account in accounts)
+    has_marker = any(definition.HasField("unfinished_undo") for definition in definitions)
+    if snapshot_level < GRANT_LEVEL and not has_grants and not has_marker:
         return None
     return ClusterLevel(level=GRANT_LEVEL, version=_FIRST_VERSION_WITH_GRANTS)
 
@@ -81,13 +89,25 @@ def get_required_level(command: Command) -> int:
     schema_level = _SCHEMA_EXPECTATIONS_LEVEL if has_expectations(command.alter_schema) else 0
     field_levels = (field_level, security_level, identity_level, values_level, switchover_level, schema_level)
     marker_level = UNDO_MARKER_LEVEL if command.HasField("replace_definition") and uses_undo_marker(command) else 0
-    return max(command.level, command.raise_level.level, type_level, marker_level, *field_levels)
+    rename_level = _INDEX_RENAME_LEVEL if command.HasField("replace_definition") and _renames_index(command) else 0
+    return max(command.level, command.raise_level.level, type_level, marker_level, rename_level, *field_levels)
+
+
+def _renames_index(command: Command) -> bool:
+    step = command.replace_definition
+    old_names = {index.id: index.name for index in step.expected_definition.indexes}
+    return any(index.id and index.name != old_names.get(index.id, index.name) for index in step.definition.indexes)
 
 
 def uses_undo_marker(command: Command) -> bool:
     """Return whether a command is a schema step that sets, keeps or removes `Database.unfinished_undo`."""
     step = command.replace_definition
     return any(message.HasField("unfinished_undo") for message in (step, step.expected_definition, step.definition))
+
+
+def can_store_undo_marker(cluster_level: ClusterLevel) -> bool:
+    """Return whether all members know `Database.unfinished_undo`."""
+    return cluster_level.level >= UNDO_MARKER_LEVEL
 
 
 def can_keep_administrator(cluster_level: ClusterLevel) -> bool:

@@ -283,9 +283,12 @@ class AsyncRawClient:
             return await self._finish_index_creation(database, changes, timeout_s)
 
     async def ensure_schema_change(
-        self, database: str, change: SchemaChange, timeout_s: float | None
+        self, database: str, change: SchemaChange, timeout_s: float | None, *, must_be_new: bool = False
     ) -> databases_pb2.Database:
-        """Create a class, property or index, and succeed if it already exists with the requested definition."""
+        """Create a class, property or index, and succeed if it already exists with the requested definition.
+
+        With `must_be_new`, an existing one is accepted only if a lost attempt of this call may have created it.
+        """
         call = rpc.Databases.AlterSchema(
             database=arguments.check_database_name(database), changes=[change], max_response_bytes=MESSAGE_BYTES
         )
@@ -297,6 +300,8 @@ class AsyncRawClient:
             # FailedAfterChange wraps the error of a retry whose earlier attempt received no response.
             retried = isinstance(error, FailedAfterChange)
             if retried and not isinstance(error.__cause__, InvalidSchemaChange):
+                raise
+            if must_be_new and not retried:
                 raise
             with wrap_errors_after_change(LOST_ATTEMPT, has_changed=retried):
                 definition = await self.get_definition(database)

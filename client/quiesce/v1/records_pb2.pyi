@@ -1009,7 +1009,8 @@ class WriteRequest(_message.Message):
     statement_id: _builtins.int
     """A random id shared by all writes of one statement, including retries. It is stored in the change log, so that the
     statement can be found and undone. If 0, the write is a separate statement. Set the low 20 bits to the number of
-    hours since 1970, or a search for the statement has to read the whole archive.
+    hours since 1970, or a search for the statement has to read the whole archive. The values 0xFFFFE and 0xFFFFF in
+    those bits mark an undo, and need RIGHT_RESTORE.
     """
     statement_continues: _builtins.bool
     """More writes of this statement will follow. If a standby is promoted before they arrive, the promotion reports the

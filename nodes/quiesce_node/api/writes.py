@@ -8,6 +8,7 @@ from functools import partial
 
 from quiesce.v1.access_pb2 import RIGHT_RESTORE
 from quiesce.v1.records_pb2 import Operation, Put, WriteRequest, WriteResponse
+from quiesce_core.recovery.undo_ids import is_undo
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import Authorizer, MethodAccess
 from quiesce_core.server.calls import Context, get_remaining_timeout_s
@@ -32,7 +33,9 @@ def needs_restore_right(request: WriteRequest) -> bool:
 
 
 def _is_marked_as_undo(request: WriteRequest) -> bool:
-    return bool(request.undoes) or request.HasField("undoes_period")
+    # The id counts too, because it lets a write of an unfinished undo skip constraints and enter closed classes.
+    has_undo_id = request.statement_id != 0 and is_undo(request.statement_id)
+    return has_undo_id or bool(request.undoes) or request.HasField("undoes_period")
 
 
 def may_use_reserve(request: WriteRequest) -> bool:

@@ -295,11 +295,9 @@ def load_store(
         loader = StoreLoader(data.store, manifest.source.next_database, pool)
         with closing(loader):
             loader.add_accounts(accounts)
-            if (level := choose_restored_level(manifest.source.level, accounts)) is not None:
-                loader.set_level(level)
             if load.replication is not None:
                 loader.set_replication(load.replication)
-            _fill_store(loader, load, pool, index, term)
+            _fill_store(loader, load, pool, accounts, index, term)
         table = read_back_store(loader.directory, load, pool, accounts)
 
     if load.point.has_changes:
@@ -318,7 +316,9 @@ def load_store(
     )
 
 
-def _fill_store(loader: StoreLoader, load: SnapshotLoad, workers: ProcessPool, index: int, term: int) -> None:
+def _fill_store(
+    loader: StoreLoader, load: SnapshotLoad, workers: ProcessPool, accounts: list[Account], index: int, term: int
+) -> None:
     """Load the databases, build their indexes, and set the store's Raft log position to `index` and `term`.
 
     A snapshot does not contain the internal `system` database, so it is recreated from the policies and repositories
@@ -326,7 +326,9 @@ def _fill_store(loader: StoreLoader, load: SnapshotLoad, workers: ProcessPool, i
     """
     snapshot = load.point.snapshot
     try:
-        load.run(loader, workers)
+        definitions = load.run(loader, workers)
+        if (level := choose_restored_level(load.manifest.source.level, accounts, definitions)) is not None:
+            loader.set_level(level)
         if snapshot.policies is not None or snapshot.repositories or load.replication is not None:
             # Use the lowest free id. The old cluster also spent an id on `system`, and allocating a new one would
             # shift the ids of databases that are created later.
@@ -440,8 +442,8 @@ class SnapshotLoad:
         progress.pages_done = sum(row.cluster == DATABASE_PAGE for row in snapshot_rows)
         progress.pages_total = progress.pages_done + sum(map(count_progress_rows, self._pages))
 
-    def run(self, loader: StoreLoader, workers: ProcessPool) -> None:
-        """Add all databases to the loader, and let the workers write their records.
+    def run(self, loader: StoreLoader, workers: ProcessPool) -> list[Database]:
+        """Add all databases to the loader, let the workers write their records, and return the definitions.
 
         Raises:
             DamagedObject: an object is missing or damaged. The data loaded so far must be discarded.
@@ -456,6 +458,7 @@ class SnapshotLoad:
             if len(definition.indexes) < len(self._databases[definition.id].definition.indexes):
                 rows = _adjust_metadata_rows(rows, definition)
             self._rows[definition.name] = rows
+        return definitions
 
     def _add_databases(self, loader: StoreLoader) -> list[Database]:
         """Add the databases without their excluded indexes, and return these definitions."""

@@ -42,6 +42,7 @@ from quiesce_core.schema.compiled_schema import ClassPlan, CompiledSchema
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.snapshot.checksums import EMPTY_CHECKSUM
 from quiesce_core.snapshot.containers import compute_digest
+from quiesce_node.levels import can_store_undo_marker
 from quiesce_node.state import databases, used_ids
 from quiesce_node.state.index_changes import IndexChanges
 from quiesce_node.state.pending import Changes
@@ -428,6 +429,8 @@ def _build_local_definition(working: WorkingState, old: CompiledSchema, change: 
     definition = Database()
     definition.CopyFrom(change.schema.definition)
     definition.ClearField("allocation")
+    if not can_store_undo_marker(working.state.level):
+        definition.ClearField("unfinished_undo")
     for cluster in definition.clusters:
         cluster.next_position = 0
         cluster.records = 0

@@ -202,3 +202,11 @@ async def test_optional_fields_wait_for_their_level(level: int) -> None:
     step, change = log.proposed
     assert (step.replace_definition.statement_continues, change.alter_schema.database_id) == (level == 6, level == 6)
     assert (step.level, change.level) == ((6, 6) if level == 6 else (5, 0))
+
+
+@pytest.mark.parametrize(
+    ("index", "level"), [({"id": 1, "name": "old"}, 5), ({"name": "new"}, 5), ({"id": 1, "name": "new"}, 6)]
+)
+def test_index_rename_needs_level_6(index: dict, level: int) -> None:
+    step = {"expected_definition": {"indexes": [{"id": 1, "name": "old"}]}, "definition": {"indexes": [index]}}
+    assert levels.get_required_level(Command(replace_definition=step)) == level

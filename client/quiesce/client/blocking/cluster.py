@@ -1513,10 +1513,15 @@ class RawClient(base.RawClientBase):
         )
 
     def ensure_schema_change(
-        self, database: str, change: SchemaChange, timeout_s: float | None
+        self, database: str, change: SchemaChange, timeout_s: float | None, *, must_be_new: bool = False
     ) -> databases_pb2.Database:
-        """Create a class, property or index, and succeed if it already exists with the requested definition."""
-        return self._thread.run(self._async_client.ensure_schema_change(database, change, timeout_s))
+        """Create a class, property or index, and succeed if it already exists with the requested definition.
+
+        With `must_be_new`, an existing one is accepted only if a lost attempt of this call may have created it.
+        """
+        return self._thread.run(
+            self._async_client.ensure_schema_change(database, change, timeout_s, must_be_new=must_be_new)
+        )
 
     def wait_for_index_builds(
         self,

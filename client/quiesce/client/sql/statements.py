@@ -23,6 +23,7 @@ from quiesce import clocks
 from quiesce.client.connections import Connection
 from quiesce.client.lifecycle import process
 from quiesce.client.results import WriteResult
+from quiesce.client.schema import is_applied
 from quiesce.client.sql.options import DEFAULT_OPTIONS, StatementOptions
 from quiesce.client.sql.single_reads import SingleRead
 from quiesce.client.sql.views import NodeView
@@ -30,6 +31,7 @@ from quiesce.durations import CANCEL_GRACE_S
 from quiesce.errors import (
     ClusterReplaced,
     DatabaseReplaced,
+    InvalidSchemaChange,
     QuiesceError,
 )
 from quiesce.indexing import KeyInterval
@@ -93,7 +95,12 @@ class StatementClient(Protocol):
     ) -> Database:
         """Apply schema changes atomically."""
 
-    async def ensure_schema_change(self, database: str, change: SchemaChange, timeout_s: float | None) -> Database:
+    async def get_definition(self, database: str, /) -> Database:
+        """Return the current definition of a database."""
+
+    async def ensure_schema_change(
+        self, database: str, change: SchemaChange, timeout_s: float | None, *, must_be_new: bool = False
+    ) -> Database:
         """Apply a change that creates something, unless that already exists with the same definition."""
 
     async def open_view(self, database: str, options: StatementOptions) -> NodeView:
@@ -132,7 +139,13 @@ async def ensure_property(client: StatementClient, database: str, change: Schema
         _, violations = retry_on_lost_view(access, lambda: apply_checked_change(access, lambda _: [change]))
         return violations
 
-    return await thread.run_statement(create_property)
+    try:
+        return await thread.run_statement(create_property)
+    except InvalidSchemaChange:
+        # An equal property of another client is a success. This call must neither check nor revert it.
+        if not is_applied(change, await client.get_definition(database)):
+            raise
+        return []
 
 
 def split_parameters(parameters: arguments.SqlParameters | None) -> tuple[Sequence[Any], Mapping[str, Any]]:
@@ -416,13 +429,13 @@ class ClientDatabase:
 
 
 class _IdempotentDatabase(ClientDatabase):
-    """Creating a property succeeds if it exists, so that a lost response or a concurrent call does no harm."""
+    """Resends the creation of a property after a lost response."""
 
     def alter_schema(self, changes: Sequence[SchemaChange]) -> Database:
         [change] = changes
         if not change.HasField("create_property"):
             return super().alter_schema(changes)
-        return self._send_change(self._client.ensure_schema_change(self._name, change, None))
+        return self._send_change(self._client.ensure_schema_change(self._name, change, None, must_be_new=True))
 
 
 class ClientView(DatabaseView):

@@ -251,3 +251,23 @@ async def test_create_property_has_the_same_checks():
                 "Property Item.name is violated by 1 stored record (#6:0). In #6:0, the mandatory field is missing."
             )
             assert (await shop.command("ALTER PROPERTY Item.price MAX 5")).violations[0].count == 1
+
+
+async def test_create_property_keeps_the_property_of_another_client(monkeypatch):
+    with InProcessCluster() as cluster:
+        async with cluster.connect() as client, cluster.connect() as other_client:
+            shop = await client.create_database(NAME)
+            await shop.create_class("Item")
+            ensure_schema_change = client.raw.ensure_schema_change
+
+            async def lose_race(*arguments, **options):
+                other_shop = other_client.database(NAME)
+                await other_shop.write([create({"price": 19.99}, class_name="Item")])
+                await other_shop.create_property("Item", "price", "INTEGER", unsafe=True)
+                return await ensure_schema_change(*arguments, **options)
+
+            monkeypatch.setattr(client.raw, "ensure_schema_change", lose_race)
+            assert await shop.create_property("Item", "price", "INTEGER") == []
+            monkeypatch.undo()
+            with pytest.raises(InvalidSchemaChange, match="already has a property"):
+                await shop.create_property("Item", "price", "DOUBLE")

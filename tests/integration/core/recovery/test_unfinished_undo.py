@@ -7,7 +7,9 @@ import pytest
 from quiesce.errors import ClassClosedForUndo, EarlierUndoUnfinished, NoUnfinishedUndo
 from quiesce.internal.v1.database_recovery_pb2 import ReplaceDefinitionRequest
 from quiesce.records import RID, create, delete, expect, update
+from quiesce.records.changes import generate_statement_id
 from quiesce.v1.databases_pb2 import AlterSchemaRequest, Database, SchemaChange, UnfinishedUndo
+from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce.v1.records_pb2 import Operation, WriteRequest
 from quiesce.v1.recoveries_pb2 import AbandonUndoResponse
 from quiesce.v1.recovery_job_pb2 import ON_CONFLICT_SKIP, RecoverRequest, RecoveryReport, UndoSelection
@@ -20,6 +22,9 @@ from quiesce_coordinator.jobs.recovery.unfinished import (
     select_unfinished_undo,
 )
 from quiesce_core.recovery.marker import remove_counters
+from quiesce_core.recovery.undo_ids import derive_undo_id
+from quiesce_node.api.writes import needs_restore_right
+from quiesce_node.offline.restore import restore_node
 from tests.support.core.archived_site import ArchivedSite, read_ages, site
 from tests.support.core.site import ADA, BOB, CY, NAME, recover_whole
 from tests.support.nodes import entries
@@ -219,6 +224,26 @@ def test_recovered_and_replaced_databases_are_open(site: ArchivedSite) -> None:
     databases = site.cluster.databases
     assert len(databases) == 2
     assert not any(database.definition.HasField("unfinished_undo") for database in databases.values())
+
+
+def test_statement_id_of_an_undo_needs_the_restore_right() -> None:
+    assert needs_restore_right(WriteRequest(statement_id=derive_undo_id("recovery-1")))
+    assert not needs_restore_right(WriteRequest(statement_id=generate_statement_id()))
+
+
+def test_archived_marker_restores_at_level_6(tmp_path: Path) -> None:
+    site = ArchivedSite(tmp_path, level=5)
+    site.sql("CREATE CLASS Person")
+    site.cluster.apply(entries.command(raise_level=ClusterLevel(level=6, version="test")))
+    close_person(site)
+    site.flush()
+    [snapshot] = site.repository.list_snapshots(print)
+    directory = tmp_path / "restored"
+    restore_node(directory, site.repository, snapshot.snapshot_id, 1, "c2", {1: "127.0.0.1:1"}, until=site.position)
+    site.replace_cluster(entries.Replica(directory))
+    assert site.schema.definition.HasField("unfinished_undo")
+    assert site.replica.state.store.state.level.level == 6
+    site.close()
 
 
 def test_undo_below_level_6_stores_no_marker(tmp_path: Path) -> None:

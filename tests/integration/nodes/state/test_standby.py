@@ -20,6 +20,7 @@ from quiesce.internal.v1.change_log_pb2 import ApplyChangesRequest, ChangeRoleRe
 from quiesce.records.changes import ChangePosition
 from quiesce.v1 import databases_pb2 as db
 from quiesce.v1.changes_pb2 import WatchResponse
+from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce.v1.records_pb2 import OpenSessionRequest
 from quiesce_coordinator.standby.supervisor import read_source_end
 from quiesce_core.repository import markers
@@ -278,3 +279,18 @@ def test_lost_and_pruned_files_are_not_the_end(primary: ArchivedReplica, standby
     assert archive.start(primary.replica.position, primary.now_ms).number == archive_format.GROUP_FILES
     with pytest.raises(StandbyStopped, match="retention"):
         read_source_end(primary.repository, standby.replication)
+
+
+@pytest.mark.parametrize("level", [5, 6])
+def test_marker_of_an_undo_is_stored_from_level_6(tmp_path: Path, level: int) -> None:
+    with closing(ArchivedReplica(tmp_path)) as primary:
+        primary.replica.apply_ok(new_database(SYSTEM), new_database("first"))
+        standby = StandbyReplica(tmp_path / "standby", primary)
+        with closing(standby.state):
+            standby.apply_ok(command(raise_level=ClusterLevel(level=level)))
+            definition = primary.replica.state.store.state.databases["first"].definition
+            step = {"database": "first", "expected_definition": definition, "definition": definition}
+            marking = command(replace_definition=step | {"unfinished_undo": {"job_id": "recovery-1"}})
+            primary.replica.apply_ok(command(raise_level=ClusterLevel(level=6)), marking)
+            standby.follow()
+            assert standby.state.store.state.databases["first"].definition.HasField("unfinished_undo") == (level == 6)
