@@ -146,6 +146,16 @@ def list_different_fields(
     return different_names
 
 
+def list_removed_fields(before: RawRecord, after: RawRecord, names: Iterable[str]) -> list[str]:
+    """Return the fields among `names` that have a value in `before`, but are missing or null in `after`."""
+    return [name for name in names if _has_value(before, name) and not _has_value(after, name)]
+
+
+def _has_value(record: RawRecord, name: str) -> bool:
+    field = read_fields(record).get(name)
+    return field is not None and field.value != b"null"
+
+
 def compare_fields(
     before: RawRecord | None, after: RawRecord | None, schema: Schema, names: Iterable[str] | None = None
 ) -> Iterator[FieldDifference]:

@@ -355,9 +355,6 @@ class PartRecovery:
             if not (self._is_atomic or checker.obstacles):
                 checker.check_vertices_without_edges()
                 checker.order_key_handovers()
-                # A record may be the copy of one that comes back, and a conflict can still arise between the steps.
-                if self._sheet.count_changes(written=False)[RECORD_ACTION_PUT_BACK]:
-                    self._sheet.postpone_deletions()
             if schema_undo is not None and schema_undo.lift_indexes(checker.violated_indexes):
                 continue
             if checker.obstacles:
@@ -381,7 +378,7 @@ class PartRecovery:
         if not self.rules.is_undo:
             return False
         finder = CopyFinder(self._live, self._sheet, self.rules, self._old, self._attempt)
-        await finder.check_draft()
+        await finder.check_draft(changes_schema=self._schema_undo is not None)
         self.rules.obstacles.update(finder.obstacles)
         if schema_undo is not None:
             schema_undo.add_conflicts(finder.list_classes_with_copies())

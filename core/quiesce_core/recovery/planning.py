@@ -49,7 +49,7 @@ from quiesce.v1.recovery_job_pb2 import (
     OnConflict,
     RecordAction,
 )
-from quiesce_core.recovery.fields import copy_fields, list_different_fields
+from quiesce_core.recovery.fields import copy_fields, list_different_fields, list_removed_fields
 from quiesce_core.recovery.vertices import OPPOSITE_DIRECTIONS, GraphSchema, MutableVertex, is_record_id
 
 # Stands for the existence of a record among the names of its fields. A reserved key is never a field's name.
@@ -416,6 +416,9 @@ class _WritePlanner:
         same_value_names = [
             name for name in names if name not in conflicts and (is_rewritten or name in reversal.same_value_writers)
         ]
+        # A removed value returns nevertheless, because the undo may delete its only copy.
+        removed_names = list_removed_fields(old, current, same_value_names)
+        same_value_names = [name for name in same_value_names if name not in removed_names]
         target = copy_fields(target, current, same_value_names)
         if conflicts or same_value_names:
             if conflicts:

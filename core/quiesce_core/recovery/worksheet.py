@@ -369,6 +369,12 @@ class Worksheet:
         )
         return batch_items(map(_unpack_change, rows), _measure_change_bytes)
 
+    def read_changes_with_deletions_last(self) -> Iterator[list[PlannedChange]]:
+        """Like `read_changes`, but yield the deletions after all other changes."""
+        query = "SELECT id, action, before, after FROM changes WHERE (action = ?) = ? ORDER BY id"
+        rows = (row for deletes in (False, True) for row in self._execute(query, (RECORD_ACTION_DELETE, deletes)))
+        return batch_items(map(_unpack_change, rows), _measure_change_bytes)
+
     def count_changes(self, *, written: bool) -> Counter[RecordAction.ValueType]:
         """Count the changed records by action: those `written` to the cluster, or else those in the draft."""
         table = "written" if written else "changes"

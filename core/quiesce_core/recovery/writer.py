@@ -49,6 +49,7 @@ from quiesce.v1.databases_pb2 import Database
 from quiesce.v1.recovery_job_pb2 import (
     ON_CONFLICT_OVERWRITE,
     RECORD_ACTION_CONFLICT,
+    RECORD_ACTION_PUT_BACK,
     RECORD_ACTION_RELINK,
 )
 from quiesce_core.base.failpoints import hit_failpoint
@@ -285,8 +286,12 @@ class PartWriter:
         self._sheet.keep_draft_notes()
         self.has_begun = True
         total = self._sheet.count_needed()
+        # A record may be the copy of one that comes back, and a conflict can still arise between the steps.
+        deletes_last = not atomic and self._sheet.count_changes(written=False)[RECORD_ACTION_PUT_BACK] > 0
         if self._is_draft_separable and not (atomic or self._sheet.has_write_order()):
-            await self._write_draft(total)
+            await self._write_draft(total, deletes_last=deletes_last)
+        if deletes_last:
+            self._sheet.postpone_deletions()
         self._sheet.clear_draft()
 
         done = total - self._sheet.count_needed()
@@ -326,7 +331,7 @@ class PartWriter:
                     max_groups = min(max_groups + max_groups // 4 + 1, RECOVERY_STEP_RECORDS)
                     failures = 0
 
-    async def _write_draft(self, total: int) -> None:
+    async def _write_draft(self, total: int, *, deletes_last: bool) -> None:
         """Write the changes of a separable draft in steps, and mark their tasks as done. `total` counts these tasks.
 
         This stops at the first step that is too large or outdated. If clients write to these records, most of the
@@ -334,7 +339,7 @@ class PartWriter:
         """
         done = 0
         change_count = self._sheet.count_changes(written=False).total()
-        for changes in self._sheet.read_changes():
+        for changes in self._sheet.read_changes_with_deletions_last() if deletes_last else self._sheet.read_changes():
             self._attempt.report_progress(_WRITE_IN_STEPS, done, total)
             await self._attempt.check_ownership()
             plan = WritePlan(changes)

@@ -865,7 +865,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         breaks="an undo deletes the copy of a moved record, although it skips the original",
         kill="pytest tests/integration/core/recovery/test_undo_plan.py -k moved_record",
         where="quiesce_core.recovery.conflicts.copies:CopyFinder.check_draft",
-        changes={"self._keep_copies_of_records()": "pass"},
+        changes={"self._keep_copies_of_records(changes_schema=changes_schema)": "pass"},
     ),
     # P21: A standby is exact.
     Mutant(

@@ -115,6 +115,9 @@ class MigrationModel:
         if not is_archived or ("record", rid) not in self.expected:
             return
         for cell in filter(self.is_pending, [("field", rid, name) for name in names]):
+            if _has_value(self.expected, cell) and not _has_value(self.current.cells, cell):
+                # A removed value returns.
+                continue
             self._contested.setdefault(cell, self.expected.pop(cell, None))
             self.later_work.add(cell)
             self.last_writes[cell] = self.current.cells.get(cell)
@@ -175,6 +178,10 @@ class MigrationModel:
                 if is_later_work and list_broken_rules(old, fields) - list_broken_rules(new, fields):
                     violators.add(rid)
         return violators
+
+
+def _has_value(cells: Cells, cell: Cell) -> bool:
+    return cell in cells and cells[cell][0] is not None
 
 
 def _find_orphans(cells: Cells) -> Iterator[str]:

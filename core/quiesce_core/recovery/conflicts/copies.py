@@ -5,10 +5,12 @@ must not remove the copy. The archive does not say what was copied to where, so 
 
 * for a removed value, the record as it is, which has the value under a new name if the statements added a field to it;
 * for a deleted record, the created records that have the same values, or that have its class and its unique key;
+* for a deleted record without such a copy, if the statements left the schema alone, the created records that contain
+  its values, and what the statements added to its class;
 * in all other cases, everything that the statements added, because the data may be anywhere in it.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from hashlib import blake2b
 from itertools import chain
 
@@ -20,7 +22,7 @@ from quiesce.sql.reads.traversal import find_links
 from quiesce.unicode import to_lower_case
 from quiesce.v1.recovery_job_pb2 import RECORD_ACTION_REVERT, RECORD_ACTION_SKIP
 from quiesce_core.recovery.attempt import RecoveryAttempt
-from quiesce_core.recovery.fields import list_different_fields, read_fields
+from quiesce_core.recovery.fields import list_removed_fields, read_fields
 from quiesce_core.recovery.planning import EVERY_ACTION, Obstacle, Obstacles, PlannedChange, PlanRules, RecordTask
 from quiesce_core.recovery.schema.planning import ItemConflict
 from quiesce_core.recovery.schema.tracing import build_class_key
@@ -55,8 +57,8 @@ class CopyFinder:
                 for class_name in old.get_subclass_names(index.class_name):
                     self._unique_fields.setdefault(class_name, []).append(plan.names)
 
-    async def check_draft(self) -> None:
-        """Find the old data that the draft skips, and then its copies."""
+    async def check_draft(self, *, changes_schema: bool) -> None:
+        """Find the old data that the draft skips, and then its copies. `changes_schema` describes the statements."""
         notes = self._sheet.read_notes(RECORD_ACTION_SKIP)
         skipped_tasks = filter(None, (self._sheet.find_task(note.rid) for note in notes))
         for tasks in batch_items(skipped_tasks, measure_task_bytes):
@@ -66,9 +68,9 @@ class CopyFinder:
                 self._check_removed_values(task)
         if self._lost_records:
             self._keep_links_to_copies()
-            self._keep_copies_of_records()
+            self._keep_copies_of_records(changes_schema=changes_schema)
         if self._lost_value_owner is not None:
-            self._keep_additions(self._lost_value_owner, with_fields=True)
+            self._keep_additions(lambda _: self._lost_value_owner, with_fields=True)
 
     def list_classes_with_copies(self) -> Iterator[ItemConflict]:
         """Yield the classes that the undo cannot drop, because it keeps some of their records."""
@@ -106,15 +108,26 @@ class CopyFinder:
         names = [name for name, writer in task.reversal.field_writers.items() if not writer]
         obstacles = self._rules.obstacles
         record_obstacle = obstacles.get((rid, RECORD_ACTION_REVERT)) or obstacles.get((rid, EVERY_ACTION))
-        for name in _list_removed_fields(task.record, latest, names):
+        for name in list_removed_fields(task.record, latest, names):
             if obstacle := obstacles.get((rid, name)) or record_obstacle:
                 if not record_obstacle:
                     self.obstacles[rid, RECORD_ACTION_REVERT] = obstacle
-                if not _list_removed_fields(latest, task.record, list(task.reversal.field_writers)):
+                if not list_removed_fields(latest, task.record, list(task.reversal.field_writers)):
                     self._lost_value_owner = self._lost_value_owner or rid
                 return
 
     # --- its copies
+
+    def _read_values(self, record: RawRecord) -> dict[str, bytes]:
+        is_vertex = self._rules.graph.is_vertex(record)
+        return {
+            name: bytes(value)
+            for name, value in read_fields(record).values.items()
+            if name != "@class" and not (is_vertex and name.startswith(EDGE_FIELD_PREFIXES))
+        }
+
+    def _digest_values(self, record: RawRecord) -> set[bytes]:
+        return {_compute_digest(value) for value in self._read_values(record).values() if value != b"null"}
 
     def _list_fingerprints(self, task: RecordTask, schema: Schema) -> list[bytes]:
         """Return digests that a record shares with its copies: of its values under any names, and of its unique keys.
@@ -122,20 +135,15 @@ class CopyFinder:
         Both the first and the last version count, because the statements may have changed it around the copying.
         """
         class_name = _get_class_name(task.record.rid, schema)
-        is_vertex = self._rules.graph.is_vertex(task.record)
         digests = []
         for record in (task.record, task.reversal.latest) if task.reversal else ():
-            values = {
-                name: bytes(value)
-                for name, value in read_fields(record).values.items()
-                if name != "@class" and not (is_vertex and name.startswith(EDGE_FIELD_PREFIXES))
-            }
+            values = self._read_values(record)
             digests.append(_compute_digest(sorted(values.values())))
             keys = ({name: values.get(name) for name in names} for names in self._unique_fields.get(class_name, ()))
             digests += (_compute_digest((class_name, key)) for key in keys)
         return list(dict.fromkeys(digests))
 
-    def _keep_copies_of_records(self) -> None:
+    def _keep_copies_of_records(self, *, changes_schema: bool) -> None:
         originals = {digest: rid for rid, digests in self._lost_records.items() for digest in digests}
         matched_digests = set()
         refilled_classes = set()
@@ -156,16 +164,46 @@ class CopyFinder:
         if unmatched_ids:
             # If a class got new records in place of its old ones, the data went into records, not into other fields.
             were_refilled = all(_get_class_name(rid, self._old) in refilled_classes for rid in unmatched_ids)
-            self._keep_additions(unmatched_ids[0], with_fields=not were_refilled)
+            if changes_schema:
+                self._keep_additions(lambda _: unmatched_ids[0], with_fields=not were_refilled)
+            else:
+                self._keep_extended_copies(unmatched_ids)
+                by_class = {_get_class_name(rid, self._old): rid for rid in reversed(unmatched_ids)}
+                self._keep_additions(
+                    lambda rid: by_class.get(_get_class_name(rid, self._old)), with_fields=not were_refilled
+                )
 
-    def _keep_additions(self, original: RID, *, with_fields: bool) -> None:
-        """Keep all records that the statements created and, `with_fields`, the fields that they added to others."""
-        detail = f"it may hold data of {original} that cannot come back"
+    def _keep_extended_copies(self, lost_ids: list[RID]) -> None:
+        """Keep the created records that have all values of a lost record and more, such as the time of a move."""
+        # Each set of values is filed under its least used member, so that a created record meets few candidates.
+        candidates: dict[bytes, dict[frozenset[bytes], RID]] = {}
+        for task in filter(None, map(self._sheet.find_task, lost_ids)):
+            self._attempt.report_progress("check")
+            for record in (task.record, task.reversal.latest) if task.reversal else ():
+                if digests := self._digest_values(record):
+                    rarest = min(sorted(digests), key=lambda digest: len(candidates.get(digest, ())))
+                    candidates.setdefault(rarest, {}).setdefault(frozenset(digests), record.rid)
         for rid, _, before, after in self._read_changes():
+            if before is None or after is not None:
+                continue
+            digests = self._digest_values(before)
+            entries = chain.from_iterable(candidates.get(digest, {}).items() for digest in sorted(digests))
+            if (original := next((lost_id for values, lost_id in entries if values <= digests), None)) is not None:
+                self._add_obstacle(rid, None, f"it has the values of {original}, which cannot come back")
+
+    def _keep_additions(self, find_original: Callable[[RID], RID | None], *, with_fields: bool) -> None:
+        """Keep the records that the statements created and, `with_fields`, the fields that they added to others.
+
+        `find_original` returns the record whose lost data a record may hold, or None if it need not be kept.
+        """
+        for rid, _, before, after in self._read_changes():
+            if (original := find_original(rid)) is None:
+                continue
+            detail = f"it may hold data of {original} that cannot come back"
             if before is not None and after is None:
                 self._add_obstacle(rid, None, detail)
             elif before is not None and after is not None and with_fields:
-                for name in _list_removed_fields(before, after, self._rules.graph.list_differences(before, after)):
+                for name in list_removed_fields(before, after, self._rules.graph.list_differences(before, after)):
                     self._add_obstacle(rid, name, detail)
 
     def _keep_links_to_copies(self) -> None:
@@ -190,17 +228,3 @@ def _get_class_name(rid: RID, schema: Schema) -> str:
 
 def _compute_digest(values: object) -> bytes:
     return blake2b(repr(values).encode(), digest_size=_DIGEST_BYTES).digest()
-
-
-def _list_removed_fields(before: RawRecord, after: RawRecord, names: list[str]) -> list[str]:
-    """Return the fields among `names` that have a value in `before`, but are missing or null in `after`."""
-    return [
-        name
-        for name in list_different_fields(before, after, names)
-        if _has_value(before, name) and not _has_value(after, name)
-    ]
-
-
-def _has_value(record: RawRecord, name: str) -> bool:
-    field = read_fields(record).get(name)
-    return field is not None and field.value != b"null"

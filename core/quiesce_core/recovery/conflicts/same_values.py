@@ -2,7 +2,8 @@
 
 The archive stores the effect of a write, not its assignments. If a write changes one field, nothing shows whether it
 also assigned others. But a write that changes nothing at all has still assigned something, perhaps the very value that
-the undo would revert. It is a conflict in every field, unless the statement's other records show what it assigns.
+the undo would revert. It is a conflict in every field, unless the statement's other records show what it assigns. A
+field whose value the undone statements removed is never such a conflict.
 """
 
 from collections.abc import Iterable

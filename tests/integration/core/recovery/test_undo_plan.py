@@ -10,6 +10,7 @@ from quiesce.v1.recovery_job_pb2 import RECORD_ACTION_CONFLICT, RECORD_ACTION_DE
 from quiesce_cli.json_forms import to_json_form
 from quiesce_cli.terminal.commands.backups.recover import describe_plan, describe_result
 from quiesce_core.recovery.conflicts.violations import ViolationFinder
+from quiesce_core.recovery.writer import LiveDatabase, PartWriter
 from tests.support.core.archived_site import read_ages, read_documents, site
 from tests.support.core.site import ADA, BOB, CY, limit_writes
 from tests.support.nodes.changes import trim
@@ -121,8 +122,8 @@ def test_vertices_of_a_class_that_stays_keep_their_edges(site, rule):
     assert (read_documents(site), site.find_problems()) == (migrated, set())
 
 
-@pytest.mark.parametrize(("extra", "archived"), [("", [7]), (", year = 2026", [7, 8])], ids=["equal", "changed"])
-def test_moved_record_keeps_its_copy_and_the_links_to_it(site, extra, archived):
+@pytest.mark.parametrize("extra", ["", ", year = 2026"], ids=["equal", "changed"])
+def test_moved_record_keeps_its_copy_and_the_links_to_it(site, extra):
     site.sql(*ITEMS, "CREATE CLASS Archive", f"UPDATE {ADA} SET likes = {TEA}")
     undo = migrate(
         site,
@@ -133,8 +134,46 @@ def test_moved_record_keeps_its_copy_and_the_links_to_it(site, extra, archived):
         later=["INSERT INTO Item SET n = 7, name = 'coffee'"],
     )
     undo("skip")
-    assert (read_values(site, "Item", "name"), read_values(site, "Archive")) == (["milk", "coffee"], archived)
+    assert (read_values(site, "Item", "name"), read_values(site, "Archive")) == (["milk", "coffee"], [7])
     assert (site.read(ADA)["likes"], site.read(ADA)["age"]) == (RID(9, 0), 30)
+
+
+@pytest.mark.parametrize(
+    ("schema_changes", "notes", "rank"), [([], [1, 2, 3], None), (["CREATE CLASS Memo"], [1, 2, 3, 4], 1)]
+)
+def test_lost_record_holds_back_other_classes_only_after_schema_changes(site, schema_changes, notes, rank):
+    site.sql(*ITEMS, *NOTES)
+    additions = ["INSERT INTO Note SET n = 4", f"UPDATE {ADA} SET rank = 1", f"UPDATE {MILK} SET rank = 2"]
+    migrate(site, *schema_changes, f"DELETE FROM {TEA}", *additions, later=["INSERT INTO Item SET n = 7"])("skip")
+    assert (read_values(site, "Note"), site.read(ADA).get("rank"), site.read(MILK)["rank"]) == (notes, rank, 2)
+
+
+@pytest.mark.parametrize("removal", ["REMOVE street", "SET street = null"])
+def test_removed_value_returns_to_a_record_that_was_saved_unchanged(site, removal):
+    site.sql(f"UPDATE {BOB} SET street = 'Via Appia'")
+    moves = ["CREATE CLASS Address", "INSERT INTO Address SET street = 'Via Appia'", f"UPDATE {BOB} {removal}"]
+    migrate(site, *moves, later=[f"UPDATE {BOB} SET age = 30"])("skip")
+    assert site.read(BOB)["street"] == "Via Appia"
+
+
+def test_draft_is_written_as_it_is_with_its_deletions_last(site, monkeypatch):
+    async def record_deletions(live, operations, **options):
+        deletes.extend(operation.HasField("delete") for operation in operations)
+        await write(live, operations, **options)
+
+    async def refuse_atomic_write(*_):
+        return False
+
+    deletes = []
+    write = LiveDatabase.write
+    site.sql("CREATE CLASS Archive", *ITEMS)
+    undo = migrate(site, "INSERT INTO Archive SET n = 7", "DELETE FROM Item")
+    monkeypatch.setattr(PartWriter, "fits_one_write", refuse_atomic_write)
+    monkeypatch.setattr(LiveDatabase, "write", record_deletions)
+    monkeypatch.delattr(PartWriter, "_write_tasks")
+    undo()
+    assert deletes == [False, False, True]
+    assert (read_values(site, "Item"), read_values(site, "Archive")) == ([7, 8], [])
 
 
 def test_reloaded_record_that_stays_holds_back_no_other_record(site):
