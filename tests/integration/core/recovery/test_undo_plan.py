@@ -9,7 +9,6 @@ from quiesce.v1.jobs_pb2 import Job
 from quiesce.v1.recovery_job_pb2 import RECORD_ACTION_CONFLICT, RECORD_ACTION_DELETE, Recovery
 from quiesce_cli.json_forms import to_json_form
 from quiesce_cli.terminal.commands.backups.recover import describe_plan, describe_result
-from quiesce_core.recovery.conflicts.violations import ViolationFinder
 from quiesce_core.recovery.writer import LiveDatabase, PartWriter
 from tests.support.core.archived_site import read_ages, read_documents, site
 from tests.support.core.site import ADA, BOB, CY, limit_writes
@@ -308,12 +307,16 @@ def test_later_records_that_violate_the_old_schema_are_kept_and_listed(site, is_
 
 
 def test_undo_succeeds_with_a_warning_if_only_the_search_for_violations_fails(site, monkeypatch):
-    async def fail(_finder):
-        raise RecoveryContended(detail="the read failed")
+    read_events = LiveDatabase.read_events
+
+    def fail_after_the_undo(live, after_index):
+        if any(declared.mandatory for declared in site.schema.get_class("Item").properties):
+            raise RecoveryContended(detail="the read failed")
+        return read_events(live, after_index)
 
     site.sql("CREATE CLASS Item", "CREATE PROPERTY Item.name STRING (MANDATORY)")
     undo = migrate(site, "DROP PROPERTY Item.name", later=["INSERT INTO Item SET title = 'milk'"])
-    monkeypatch.setattr(ViolationFinder, "_add_unarchived_writes", fail)
+    monkeypatch.setattr(LiveDatabase, "read_events", fail_after_the_undo)
     result = Job(recovery=Recovery(report=undo(), request=site.last_request))
     assert models.PartReport.from_proto(result.recovery.report.part).violations_incomplete
     assert "the undo is complete, but its search" in describe_result(result)
